@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from flota.rpc import small_files
 from flota.v1.process_pb2 import StoredVersion
 
 M = TypeVar("M", bound=Message)
@@ -58,7 +59,7 @@ def check(place: object, found: int, known: int, writer: str = "") -> None:
 def read_json(path: Path, version: int = 1) -> dict[str, Any] | None:
     """The document; None when there is no such file. Raises Unreadable."""
     try:
-        text = path.read_bytes()
+        text = small_files.read(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
@@ -79,10 +80,15 @@ def parse_json(text: bytes | str, place: object, version: int = 1) -> dict[str, 
     return document
 
 
-def json_text(document: Mapping[str, Any], version: int = 1, before: Mapping[str, Any] | None = None) -> bytes:
-    """A document for `read_json`, with the fields of the one `before` that are not known here."""
+def json_text(
+    document: Mapping[str, Any], version: int = 1, before: Mapping[str, Any] | None = None, *, indent: int | None = 1
+) -> bytes:
+    """A document for `read_json`, with the fields of the one `before` that are not known here.
+
+    Without `indent` it is one line, which Python writes much faster.
+    """
     stamp = {"version": version, "release": release()} if version > 1 else {}
-    return json.dumps({**(before or {}), **document, **stamp}, indent=1).encode()
+    return json.dumps({**(before or {}), **document, **stamp}, indent=indent).encode()
 
 
 def existing(path: Path) -> Mapping[str, Any]:

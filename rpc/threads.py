@@ -2,16 +2,23 @@
 
 As `run_in_executor` with a pool, in less than half the processor time: a worker makes a dozen such calls for each
 container.
+
+While calls wait for a thread, results go to the loop in batches. Both sides then run the same code many times in a row,
+with warm processor caches, instead of taking the interpreter from each other after every call.
 """
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
+
+# Seconds that a result waits for those of queued calls at most.
+LONGEST_BATCH = 0.05
 
 
 class _Kept(asyncio.Future[T]):
@@ -38,6 +45,10 @@ class Threads:
         self._threads: list[threading.Thread] = []
         self._under_way = 0
         self._calls: SimpleQueue[_Call[Any] | None] = SimpleQueue()
+        self._results: deque[tuple[asyncio.Future[Any], object, BaseException | None]] = deque()
+        # Whether the loop will come for the results by itself, and its timer for that.
+        self._is_batching = False
+        self._timer: asyncio.TimerHandle | None = None
 
     def call(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Run `function` on a thread. If the caller is cancelled, it goes on unless it has not begun."""
@@ -93,13 +104,28 @@ class Threads:
                 failure = RuntimeError(f"{call.function} raised StopIteration")
             except BaseException as error:  # noqa: BLE001 - the caller gets it
                 failure = error
+        self._results.append((call.future, result, failure))
         # The loop may have been closed meanwhile: then nobody waits.
         with suppress(RuntimeError):
-            call.loop.call_soon_threadsafe(self._settle, call.future, result, failure)
+            if self._calls.empty():
+                call.loop.call_soon_threadsafe(self._deliver)
+            elif not self._is_batching:
+                self._is_batching = True
+                call.loop.call_soon_threadsafe(self._deliver_later)
 
-    def _settle(self, future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:
-        self._under_way -= 1
-        settle(future, result, error)
+    def _deliver_later(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(LONGEST_BATCH, self._deliver)
+
+    def _deliver(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        # First: a result that comes after the last one taken here must begin a new batch.
+        self._is_batching = False
+        while self._results:
+            self._under_way -= 1
+            settle(*self._results.popleft())
 
 
 def settle(future: asyncio.Future[Any], result: object, error: BaseException | None) -> None:

@@ -105,3 +105,28 @@ async def test_stop_waits_for_what_has_begun_and_gives_up_the_rest():
     assert done == ["first"]
     assert second.cancelled()
     assert not [thread for thread in threading.enumerate() if thread.name == "test_0"]
+
+
+async def test_a_result_does_not_wait_for_the_end_of_a_call_that_blocks():
+    threads = Threads("test")
+    for _ in range(2):
+        queued, go_on = threading.Event(), threading.Event()
+        first, second = threads.call(partial(queued.wait, 10)), threads.call(partial(go_on.wait, 10))
+        queued.set()
+        assert await first
+        go_on.set()
+        assert await second
+    threads.stop()
+
+
+async def test_results_of_queued_calls_come_together_as_soon_as_the_last_is_done(monkeypatch):
+    monkeypatch.setattr("flota.rpc.threads.LONGEST_BATCH", 3600)
+    threads = Threads("test")
+    queued, begun, go_on = threading.Event(), threading.Event(), threading.Event()
+    calls = [threads.call(work) for work in (partial(queued.wait, 10), begun.set, partial(go_on.wait, 10))]
+    queued.set()
+    assert await asyncio.to_thread(begun.wait, 10)
+    assert not calls[0].done()
+    go_on.set()
+    assert await asyncio.wait_for(asyncio.gather(*calls), 10) == [True, None, True]
+    threads.stop()

@@ -1,0 +1,42 @@
+"""Reads and writes whole files with the fewest system calls, for those that every container has.
+
+`Path.read_bytes` and `write_bytes` make about twice as many, and at each one another thread may take the interpreter.
+"""
+
+import os
+from pathlib import Path
+
+_CHUNK = 16 << 10
+
+
+def read(path: Path | str) -> bytes:
+    """All of a file. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        chunks = []
+        while chunk := os.read(descriptor, _CHUNK):
+            chunks.append(chunk)
+        return b"".join(chunks)
+    finally:
+        os.close(descriptor)
+
+
+def write(path: Path | str, data: bytes) -> None:
+    """Create a file, or overwrite it in place. Raises OSError."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+    try:
+        write_all(descriptor, data)
+    finally:
+        os.close(descriptor)
+
+
+def write_all(descriptor: int, data: bytes) -> None:
+    """Raises OSError, also where a full disk takes only a part."""
+    while data:
+        data = data[os.write(descriptor, data) :]
+
+
+def replace(path: Path | str, data: bytes) -> None:
+    """Write a file atomically, through PATH.new. It is not synced. Raises OSError."""
+    write(f"{path}.new", data)
+    os.replace(f"{path}.new", path)
