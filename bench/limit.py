@@ -22,7 +22,7 @@ from multiprocessing import get_context
 from pathlib import Path
 
 from flota.overlay import namespaces, netlink
-from flota.overlay.links import address_on, default_route, kind, link_up, new_link, veth
+from flota.overlay.links import ONE_QUEUE, address_on, default_route, kind, link_up, new_link, veth
 from flota.worker.runtime import mounts
 
 RUN = Path("/run/flota")
@@ -117,8 +117,8 @@ def connect(id: str, number: int, home: int) -> None:
         segment = netlink.RouteSocket()
     with segment, namespaces.created(RUN / "netns" / id, home), netlink.RouteSocket() as routes:
         here = namespaces.current()
-        inner = [("IFLA_IFNAME", "eth0"), ("IFLA_NET_NS_FD", here)]
-        outer = [("IFLA_IFNAME", f"t{number}"), ("IFLA_MASTER", segment.link("br0")), veth(inner)]
+        inner = [("IFLA_IFNAME", "eth0"), ("IFLA_NET_NS_FD", here), *ONE_QUEUE]
+        outer = [("IFLA_IFNAME", f"t{number}"), ("IFLA_MASTER", segment.link("br0")), *ONE_QUEUE, veth(inner)]
         segment.send([new_link("a container's cable", outer)])
         os.close(here)
         index = routes.link("eth0") or 0

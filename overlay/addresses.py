@@ -39,6 +39,7 @@ def node_mac(vtep: str) -> str:
     return mac_text(b"\x02\x66" + four_bytes(vtep))
 
 
+@lru_cache(maxsize=4096)
 def node_hop(vtep: str, version: int = 4) -> str:
     """The address of an IP version under which a network's own namespace knows another node as a next hop."""
     mark = node_mark(vtep)

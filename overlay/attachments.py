@@ -25,6 +25,7 @@ from flota.overlay.proxy_protocol import proxied
 from flota.overlay.segment import Segment
 from flota.overlay.spare_namespaces import SpareNamespaces, equip
 from flota.overlay.underlay import Underlay, gateways, network_mtu, other_subnets, versions
+from flota.rpc import small_files
 from flota.rpc.stored import message_bytes, parse_message
 from flota.v1.mac_addresses import mac_of
 from flota.v1.network_options import keeps_apart
@@ -347,11 +348,12 @@ def _answer_the_lan(routes: netlink.RouteSocket, plans: Sequence[InterfacePlan])
 
 
 def _record(run_directory: Path, task_id: str) -> Path:
-    return run_directory / "overlay" / task_id
+    return run_directory.joinpath("overlay", task_id)
 
 
 def _write(file: Path, content: bytes) -> None:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    scratch = file.with_name(f"{file.name}.new")
-    scratch.write_bytes(content)
-    scratch.replace(file)
+    try:
+        small_files.replace(file, content)
+    except FileNotFoundError:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        small_files.replace(file, content)

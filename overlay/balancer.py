@@ -115,7 +115,7 @@ class Balancer:
         if tables or commands:
             messages = (*tables, *balance_rules.messages(commands))
             namespace = task_namespace(self._run_directory, task_id)
-            await self._threads.inside(namespace, lambda: nf_tables.commit(messages))
+            await self._threads.quickly_inside(namespace, lambda: nf_tables.commit(messages))
             loaded.has_ipv6 = loaded.has_ipv6 or needs_ipv6
         loaded.balance, loaded.rows = dict(wanted), rows
         loaded.seen.update(*wanted.values())

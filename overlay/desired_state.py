@@ -1,24 +1,21 @@
 """The desired network state of this node: the model, applied to the tasks that run here.
 
-Computed from the current model and attached tasks with forwarding.py, balance.py and publish.py. Changes nothing, and
+Computed from the current model and attached tasks with network_state.py and publish.py. Changes nothing, and
 never reads the kernel's state.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Any, TypeVar
 
-from flota.overlay import balance, forwarding, publish
+from flota.overlay import balance, publish
 from flota.overlay.balance import Balance
 from flota.overlay.encryption import Encryption
-from flota.overlay.forwarding import Forwarding, vtep_of
+from flota.overlay.forwarding import Forwarding, Viewpoint
 from flota.overlay.model import Model
+from flota.overlay.network_state import NetworkState
 from flota.overlay.publish import Ports, Target
 from flota.overlay.underlay import Underlay, versions
 from flota.v1.objects_pb2 import Network, Task
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -35,13 +32,14 @@ class DesiredState:
     node_id: str
     # TCP ports that programs in the ingress networks' own namespaces answer, unless a service publishes them.
     inner_ports: set[int] = field(default_factory=set)
-    # What was made of a revision of the model: many tasks may come between two changes of it.
-    _made: dict[tuple[str, str], Any] = field(default_factory=dict)
-    _made_of: tuple[int, str, Underlay] | None = None
+    # Of networks that were asked about, and those of them that have followed the model to its `_revision`.
+    _states: dict[str, NetworkState] = field(default_factory=dict)
+    _current: set[str] = field(default_factory=set)
+    _revision: int = -1
 
     def in_use(self) -> set[str]:
         """Networks that this node needs: some task is attached to them, or they publish ports."""
-        attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks}
+        attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks[:]}
         return attached | self.ingress().keys()
 
     def tasks_on(self, network_id: str) -> list[Task]:
@@ -54,25 +52,12 @@ class DesiredState:
 
     def forwarding(self, network_id: str) -> Forwarding:
         """Ways to the tasks of a network on other nodes. Not to be changed."""
-        if self.encryption.is_encrypted(network_id):
-            # Where they lead changes with the tunnels' keys, too.
-            return self._forwarding(network_id)
-        return self._once(("forwarding", network_id), partial(self._forwarding, network_id))
-
-    def _forwarding(self, network_id: str) -> Forwarding:
-        network = self.model.networks.get(network_id)
-        return forwarding.wanted(
-            self.model.peers(network_id),
-            self.node_id,
-            self.underlay.address,
-            ingress=network_id in self.ingress(),
-            versions=versions(network, self.underlay) if network is not None else (4,),
-            through=self.encryption.endpoint_of if self.encryption.is_encrypted(network_id) else vtep_of,
-        )
+        return self._state(network_id).table.wanted()
 
     def balances(self, network_ids: Iterable[str]) -> dict[str, tuple[Balance, set[str]]]:
         """Virtual addresses of each of some networks, and which of them are sticky."""
-        return {one: self._once(("balance", one), partial(self._balance, one)) for one in network_ids}
+        states = {one: self._state(one) for one in network_ids}
+        return {one: (state.balance, state.sticky) for one, state in states.items()}
 
     def balance_of(self, task: Task, balances: Mapping[str, tuple[Balance, set[str]]]) -> Balance:
         """What stands behind the virtual addresses that a task can reach, of those networks that `balances` has."""
@@ -81,20 +66,32 @@ class DesiredState:
             result |= balance.for_client(task.id, *balances[network_id])
         return result
 
-    def _balance(self, network_id: str) -> tuple[Balance, set[str]]:
-        services = self.model.services(network_id)
-        return balance.wanted(services, self.model.peers(network_id), self.node_id), balance.sticky_addresses(services)
+    def _state(self, network_id: str) -> NetworkState:
+        """That of a network, as the model is now."""
+        if self._revision != self.model.revision:
+            self._revision = self.model.revision
+            self._current.clear()
+            self._states = {one: state for one, state in self._states.items() if one in self.model.networks}
+        state, viewpoint = self._states.get(network_id), self._viewpoint(network_id)
+        if state is None or state.viewpoint != viewpoint:
+            state = self._states[network_id] = NetworkState(viewpoint)
+        elif network_id in self._current:
+            return state
+        state.follow(*self.model.by_id(network_id))
+        self._current.add(network_id)
+        return state
 
-    def _once(self, what: tuple[str, str], make: Callable[[], T]) -> T:
-        """What `make` makes of the model as it is now."""
-        now = (self.model.revision, self.node_id, self.underlay)
-        if self._made_of != now:
-            self._made.clear()
-            self._made_of = now
-        if what not in self._made:
-            self._made[what] = make()
-        made: T = self._made[what]
-        return made
+    def _viewpoint(self, network_id: str) -> Viewpoint:
+        network = self.model.networks.get(network_id)
+        if network is None:
+            return Viewpoint(self.node_id, self.underlay.address)
+        return Viewpoint(
+            self.node_id,
+            self.underlay.address,
+            network.spec.ingress,
+            versions(network, self.underlay),
+            self.encryption.keys_with_session(network_id),
+        )
 
     def mesh(self) -> dict[str, Ports]:
         """Ports that every node answers: those of each network that publishes."""
@@ -109,10 +106,5 @@ class DesiredState:
     def alive(self) -> set[str]:
         """Addresses (without prefix length) of all tasks on this node's networks, wherever they are."""
         local = (address for task in self.tasks.values() for one in task.networks for address in one.addresses)
-        known = (
-            address
-            for network_id in self.in_use()
-            for peer in self.model.peers(network_id)
-            for address in peer.addresses
-        )
-        return {address.partition("/")[0] for address in (*local, *known)}
+        known = (self._state(network_id).addresses for network_id in self.in_use())
+        return {address.partition("/")[0] for address in local}.union(*known)

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from flota.overlay.errors import OverlayError
-from flota.overlay.forwarding import tunnel_end
 from flota.overlay.kernel import KernelThread
 from flota.overlay.model import Model
 from flota.overlay.underlay import Underlay
@@ -17,7 +16,6 @@ from flota.overlay.wireguard import Tunnels
 from flota.overlay.wireguard_key_rotation import Rotation
 from flota.overlay.wireguard_keys import LIFE, SETTLE, OwnKeys, newest
 from flota.rpc.background import cancel, lasting
-from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.network_options import is_encrypted
 from flota.v1.types_pb2 import TunnelKey
 
@@ -108,9 +106,9 @@ class Encryption:
             key is not None and key.public_key not in self._keys_with_session for key in replaced
         )
 
-    def endpoint_of(self, peer: NetworkPeer) -> str:
-        """Where packets for a peer go: its node's address within WireGuard; "" while there is none."""
-        return tunnel_end(peer, self._keys_with_session)
+    def keys_with_session(self, network_id: str) -> frozenset[bytes] | None:
+        """Other nodes' keys that packets of a network can be sent with at once; None if it is not encrypted."""
+        return frozenset(self._keys_with_session) if self.is_encrypted(network_id) else None
 
     async def follow(self, dirty: set[str], in_use: Iterable[str]) -> set[str]:
         """The same after changes of the networks `dirty`; returns those of them that have to be tried again."""

@@ -11,8 +11,11 @@ a connection that came in through it are routed back to it (segment.py), by a ma
 A peer without addresses is a node that takes part in an ingress network without having a task on it.
 """
 
-from collections.abc import Callable, Iterable, Set
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Set
 from dataclasses import dataclass, field
+from itertools import filterfalse
+from typing import NamedTuple
 
 from flota.overlay.addresses import node_hop, node_mac
 from flota.overlay.wireguard_keys import newest, oldest, tunnel_address
@@ -45,13 +48,8 @@ class ForwardingChange:
         return bool(puts or self.drop_endpoints or self.drop_neighbours or self.drop_entries)
 
 
-def vtep_of(peer: NetworkPeer) -> str:
-    """The VXLAN endpoint for a peer on an unencrypted network."""
-    return peer.vtep
-
-
 def tunnel_end(peer: NetworkPeer, keys_with_session: Set[bytes] = frozenset()) -> str:
-    """Where they go on an encrypted one: its node's address within WireGuard; "" while its node has told no key.
+    """A peer's VXLAN endpoint on an encrypted network: its node's address within WireGuard; "" while that has no key.
 
     Of two keys the newer one, once it is among `keys_with_session`: WireGuard queues few packets until a handshake.
     """
@@ -59,55 +57,116 @@ def tunnel_end(peer: NetworkPeer, keys_with_session: Set[bytes] = frozenset()) -
     return tunnel_address(peer.vtep, key.generation) if key is not None else ""
 
 
-def wanted(
-    peers: Iterable[NetworkPeer],
-    node_id: str,
-    vtep: str,
-    *,
-    ingress: bool = False,
-    versions: Iterable[int] = (4,),
-    through: Callable[[NetworkPeer], str] = vtep_of,
-) -> Forwarding:
-    """Entries for `peers` as seen from node `node_id` with VXLAN endpoint `vtep`; `through` says where packets go;
-    `versions` are the network's IP versions.
+@dataclass(frozen=True)
+class Viewpoint:
+    """All that a network's entries depend on besides its peers. `node_id` and the endpoint `vtep` are this node's."""
+
+    node_id: str
+    vtep: str
+    ingress: bool = False
+    # The network's IP versions.
+    versions: tuple[int, ...] = (4,)
+    # For `tunnel_end`; None: the network is not encrypted.
+    keys_with_session: frozenset[bytes] | None = None
+
+
+class _Claim(NamedTuple):
+    """A peer wants an entry to have a value, or ("") not to exist. The greatest claim wins."""
+
+    ready: bool
+    task_id: str
+    value: str
+
+
+class _Claimed:
+    """Entries that several peers may claim. `values` has those of the winners."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
+        self._claims: dict[str, list[_Claim]] = {}
+
+    def add(self, key: str, claim: _Claim) -> None:
+        insort(self._claims.setdefault(key, []), claim)
+        self._decide(key)
+
+    def remove(self, key: str, claim: _Claim) -> None:
+        claims = self._claims[key]
+        del claims[bisect_left(claims, claim)]
+        self._decide(key)
+
+    def _decide(self, key: str) -> None:
+        claims = self._claims[key]
+        if not claims:
+            del self._claims[key]
+        if claims and claims[-1].value:
+            self.values[key] = claims[-1].value
+        else:
+            self.values.pop(key, None)
+
+
+class ForwardingTable:
+    """One network's entries, kept up to date peer by peer.
 
     When two peers claim one address (a fixed address that moves from task to task), the ready one has it.
     """
-    peers = sorted(peers, key=lambda peer: (peer.ready, peer.task_id))
-    owners = {address: peer.task_id for peer in peers for address in peer.addresses}
-    result = Forwarding()
-    entries: set[str] = set()
-    for peer in peers:
-        if peer.node_id == node_id or not peer.vtep or peer.vtep == vtep:
-            continue
-        if not ingress and not peer.addresses:
-            continue
-        end = through(peer)
-        if not end:
-            continue
-        gate = node_mac(peer.vtep)
-        result.endpoints[gate] = end
-        if ingress:
-            result.neighbours |= {node_hop(peer.vtep, version): gate for version in versions}
-            entries.add(peer.vtep)
-            mac = gate
-        else:
-            mac = mac_of(peer.addresses[0])
-        for address in peer.addresses:
-            if owners[address] == peer.task_id:
-                result.neighbours[address.partition("/")[0]] = mac
-                result.endpoints[mac] = end
-    result.entries = frozenset(entries)
-    return result
+
+    def __init__(self, viewpoint: Viewpoint) -> None:
+        self._viewpoint = viewpoint
+        self._endpoints, self._neighbours, self._entries = _Claimed(), _Claimed(), _Claimed()
+        self._wanted = Forwarding()
+        self._is_stale = False
+
+    def change(self, old: NetworkPeer | None, new: NetworkPeer | None) -> None:
+        """A peer comes, changes or goes."""
+        self._is_stale = True
+        for peer, apply in ((old, _Claimed.remove), (new, _Claimed.add)):
+            if peer is not None:
+                ready, task_id = peer.ready, peer.task_id
+                for table, key, value in self._claims_of(peer):
+                    apply(table, key, _Claim(ready, task_id, value))
+
+    def wanted(self) -> Forwarding:
+        """A copy for another thread, not to be changed: the same object for as long as the entries are the same."""
+        if self._is_stale:
+            self._is_stale = False
+            endpoints, neighbours = self._endpoints.values.copy(), self._neighbours.values.copy()
+            now = Forwarding(endpoints, neighbours, frozenset(self._entries.values))
+            if now != self._wanted:
+                self._wanted = now
+        return self._wanted
+
+    def _claims_of(self, peer: NetworkPeer) -> Iterator[tuple[_Claimed, str, str]]:
+        here, vtep, addresses = self._viewpoint, peer.vtep, peer.addresses[:]
+        if not addresses and not here.ingress:
+            return
+        end = mac = ""
+        if peer.node_id != here.node_id and vtep not in ("", here.vtep):
+            end = vtep if here.keys_with_session is None else tunnel_end(peer, here.keys_with_session)
+        if end:
+            yield self._endpoints, node_mac(vtep), end
+        if not here.ingress:
+            mac = mac_of(addresses[0])
+            yield self._endpoints, mac, end
+        elif end:
+            mac = node_mac(vtep)
+            yield self._entries, vtep, vtep
+            for version in here.versions:
+                yield self._neighbours, node_hop(vtep, version), mac
+        for address in addresses:
+            yield self._neighbours, address.partition("/")[0], mac if end else ""
 
 
 def difference(old: Forwarding, new: Forwarding) -> ForwardingChange:
     """The changes from `old` to `new`."""
     return ForwardingChange(
-        put_endpoints=tuple(new.endpoints.items() - old.endpoints.items()),
+        put_endpoints=_news(old.endpoints, new.endpoints),
         drop_endpoints=tuple((mac, vtep) for mac, vtep in old.endpoints.items() if mac not in new.endpoints),
-        put_neighbours=tuple(new.neighbours.items() - old.neighbours.items()),
+        put_neighbours=_news(old.neighbours, new.neighbours),
         drop_neighbours=tuple(address for address in old.neighbours if address not in new.neighbours),
         put_entries=tuple(new.entries - old.entries),
         drop_entries=tuple(old.entries - new.entries),
     )
+
+
+def _news(old: dict[str, str], new: dict[str, str]) -> tuple[tuple[str, str], ...]:
+    return tuple(filterfalse(old.items().__contains__, new.items()))

@@ -5,7 +5,8 @@ changes a whole thread, the kernel takes one lock for links anyway, and two chan
 each other.
 
 `NamespaceThreads` are several, for nftables: the kernel takes some ten milliseconds to free a rule that is
-replaced (it waits for its readers), for which no attaching task should have to wait.
+replaced (it waits for its readers), for which no attaching task should have to wait. Calls that only use the
+processor have fewer threads of their own: more would compete for the interpreter.
 """
 
 import os
@@ -48,21 +49,26 @@ class NamespaceThreads:
     def __init__(self, home: int) -> None:
         self._home = home
         self._threads = Threads("overlay-nftables", _THREADS)
+        self._quick = Threads("overlay-quick", min(_THREADS, ((os.cpu_count() or 1) + 1) // 2))
 
     async def inside(self, namespace: Path | None, function: Callable[[], T]) -> T:
         """Run `function` on a thread that is in a kept namespace, or in the node's (None). Callers keep the order."""
+        return await self._threads.finish(partial(self._there, namespace, function))
 
-        def there() -> T:
-            if namespace is None:
-                return function()
-            with namespaces.entered(namespace, self._home):
-                return function()
+    async def quickly_inside(self, namespace: Path, function: Callable[[], T]) -> T:
+        """The same for a `function` that waits for nothing."""
+        return await self._quick.finish(partial(self._there, namespace, function))
 
-        return await self._threads.finish(there)
+    def _there(self, namespace: Path | None, function: Callable[[], T]) -> T:
+        if namespace is None:
+            return function()
+        with namespaces.entered(namespace, self._home):
+            return function()
 
     def stop(self) -> None:
         """Wait for what is under way and end the threads."""
         self._threads.stop()
+        self._quick.stop()
 
 
 def open_home() -> int:

@@ -9,6 +9,9 @@ from flota.overlay.addresses import interface
 from flota.overlay.netlink import Message
 
 UP = 1
+# For both ends of a veth pair. Else the kernel makes queues for every processor, and removes all but one again while it
+# holds its lock of all links (drivers/net/veth.c, veth_init_queues).
+ONE_QUEUE = (("IFLA_NUM_TX_QUEUES", 1), ("IFLA_NUM_RX_QUEUES", 1))
 _MAIN_TABLE = 254
 _STATIC_ROUTE, _UNICAST, _ONLINK = 4, 1, 4  # RTPROT_STATIC, RTN_UNICAST, RTNH_F_ONLINK
 _LINK = 253  # RT_SCOPE_LINK
@@ -75,15 +78,16 @@ def link_removal(name: str) -> Message:
 def address_on(index: int, address: str, name: str) -> Message:
     """Put `address` (with prefix length) on an interface, usable at once (no duplicate address detection)."""
     parsed = interface("address", address)
+    plain = address.partition("/")[0]
     nodad = 0x02
     return netlink.replace(
         netlink.RTM_NEWADDR,
         f"address {address} on {name}",
-        family=family(str(parsed.ip)),
+        family=family(plain),
         index=index,
         prefixlen=parsed.network.prefixlen,
         flags=nodad if parsed.version == 6 else 0,
-        attributes=[("IFA_ADDRESS", str(parsed.ip)), ("IFA_LOCAL", str(parsed.ip))],
+        attributes=[("IFA_ADDRESS", plain), ("IFA_LOCAL", plain)],
     )
 
 

@@ -6,7 +6,7 @@ on it.
 
 import ipaddress
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
 from flota.overlay.names import NameTable
@@ -48,6 +48,10 @@ class Model:
 
     def services(self, network_id: str) -> Iterable[NetworkService]:
         return self._services.get(network_id, {}).values()
+
+    def by_id(self, network_id: str) -> tuple[Mapping[str, NetworkPeer], Mapping[str, NetworkService]]:
+        """Peers and services of a network. Each is the same object for as long as it does not change."""
+        return self._peers.get(network_id, {}), self._services.get(network_id, {})
 
     def names(self, network_id: str) -> NameTable | None:
         """Names on a network. The ingress network has none: it is not for tasks to find each other on."""

@@ -71,10 +71,14 @@ _ERROR = struct.Struct("=i")
 _ANSWER = struct.Struct("=IHHIIi16x")
 _GONE = (errno.ENOENT, errno.ENODEV, errno.ESRCH, errno.EADDRNOTAVAIL)
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
-# As many bytes as go out before answers are read: answers (one per message) must fit into the receive buffer.
+# As many bytes as go out before answers are read: refusals (up to one per message) must fit into the receive buffer.
 _CHUNK = 32 * 1024
 _RECEIVE_BUFFER = 4 * 1024 * 1024
 _SO_RCVBUFFORCE = 33
+# struct timeval: ten seconds.
+_TIMEOUT = struct.pack("ll", 10, 0)
+# Where a header has its flags.
+_FLAGS, _FLAGS_AT = struct.Struct("=H"), 6
 _SOL_NETLINK, _NETLINK_CAP_ACK = 270, 10
 
 
@@ -96,7 +100,7 @@ def message(
 
     `fields` are the fixed part's; `ignore` lists errnos that are no error.
     """
-    return Message(encode(kind, NLM_F_REQUEST | NLM_F_ACK | how, fields, attributes), what, ignore)
+    return Message(encode(kind, NLM_F_REQUEST | how, fields, attributes), what, ignore)
 
 
 def add(kind: int, what: str, *, attributes: Iterable[Attribute], **fields: Any) -> Message:
@@ -116,7 +120,7 @@ def remove(kind: int, what: str, *, attributes: Iterable[Attribute], **fields: A
 
 def put_neighbour(what: str, family: int, index: int, state: int, mac: str, address: str, table: int = 0) -> Message:
     """A request to create or replace an entry of an interface's neighbour table, or of forwarding (AF_BRIDGE)."""
-    flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE
+    flags = NLM_F_REQUEST | NLM_F_CREATE | NLM_F_REPLACE
     return Message(neighbour(RTM_NEWNEIGH, flags, family, index, state, table, mac, address), what, ())
 
 
@@ -124,7 +128,7 @@ def drop_neighbour(
     what: str, family: int, index: int, state: int = 0, mac: str = "", address: str = "", table: int = 0
 ) -> Message:
     """A request to remove such an entry; no error if it does not exist."""
-    data = neighbour(RTM_DELNEIGH, NLM_F_REQUEST | NLM_F_ACK, family, index, state, table, mac, address)
+    data = neighbour(RTM_DELNEIGH, NLM_F_REQUEST, family, index, state, table, mac, address)
     return Message(data, what, _GONE)
 
 
@@ -144,7 +148,8 @@ class RouteSocket:
         self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, 0)
         self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         self._socket.setsockopt(_SOL_NETLINK, _NETLINK_CAP_ACK, 1)  # answers without a copy of the request
-        self._socket.settimeout(10)
+        # Not `settimeout`, with which Python polls before each call.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEOUT)
         self._socket.bind((0, 0))
         self._sequence = 0
 
@@ -158,10 +163,11 @@ class RouteSocket:
         self.close()
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send in order and wait for every answer. All are tried; raises KernelRefused for the first refusal."""
+        """Send in order and wait until all are done. All are tried; raises KernelRefused for the first refusal."""
         refusal: KernelRefused | None = None
         for chunk in _chunks(messages):
-            refusal = self._send_chunk(chunk) or refusal
+            refused = self._send_chunk(chunk)
+            refusal = refusal or refused
         if refusal is not None:
             raise refusal
 
@@ -170,10 +176,14 @@ class RouteSocket:
         for one in chunk:
             self._sequence += 1
             struct.pack_into("=I", one.data, 8, self._sequence)
-        self._socket.send(b"".join(one.data for one in chunk))
+        data = bytearray().join([one.data for one in chunk])
+        # The kernel works in order and reports refusals unasked (netlink(7)): only the last request needs an answer.
+        flags_at = len(data) - len(chunk[-1].data) + _FLAGS_AT
+        _FLAGS.pack_into(data, flags_at, _FLAGS.unpack_from(data, flags_at)[0] | NLM_F_ACK)
+        self._socket.send(data)
         refusal = None
-        missing = len(chunk)
-        while missing:
+        answered = 0
+        while answered != self._sequence:
             # The kernel sends each answer by itself.
             answer = self._socket.recv(_ANSWER.size)
             if len(answer) < _ANSWER.size:
@@ -181,7 +191,7 @@ class RouteSocket:
             _, kind, _, sequence, _, result = _ANSWER.unpack(answer)
             if kind != _NLMSG_ERROR or sequence < first:
                 continue
-            missing -= 1
+            answered = sequence
             one = chunk[sequence - first]
             if result and -result not in one.ignore and refusal is None:
                 refusal = KernelRefused(one.what, -result, os.strerror(-result))

@@ -241,10 +241,16 @@ class Network:
         async with self._locks.setdefault(task.id, asyncio.Lock()):
             if task.id not in self._servers:
                 self._attached.set()
+                networks = {one.network_id for one in task.networks}
+                revision = self._model.revision
                 kept, sockets = await self._build(task)
+                # Rounds leave out networks and tasks that are not in use yet, and only they publish ports.
+                needs_round = (
+                    revision != self._model.revision or task.endpoint.ports or not networks <= self._wanted.in_use()
+                )
                 self._serve(kept, sockets)
-                # Entries that came in while it was made.
-                self._reconciler.touch(network.network_id for network in task.networks)
+                if needs_round:
+                    self._reconciler.touch(networks)
         node_address = ""
         if name_node(task.spec.container.hosts):
             # Through the network with the default route, as for everything else beyond its networks.
@@ -306,7 +312,9 @@ class Network:
             return
         namespace = task_namespace(self._run_directory, task_id)
         try:
-            await self._threads.inside(namespace, _drop_resets)
+            # Loading rules takes milliseconds, and most tasks need none. The resolver's socket is not the program's.
+            if await self._threads.quickly_inside(namespace, lambda: sockets.has_listener(own=1)):
+                await self._threads.inside(namespace, lambda: libnftables.load(firewall.closing_rules()))
         except (OverlayError, OSError) as error:
             log.info("task %s: new connections are refused while it stops: %s", task_id, error)
 
@@ -332,7 +340,7 @@ class Network:
         end = time.monotonic() + DRAIN_LIMIT
         with suppress(OSError):
             while time.monotonic() < end:
-                if not await self._threads.inside(namespace, sockets.has_unacknowledged_data):
+                if not await self._threads.quickly_inside(namespace, sockets.has_unacknowledged_data):
                     return
                 await asyncio.sleep(0.02)
 
@@ -479,12 +487,3 @@ class Network:
         if mtu is None:
             log.warning("no interface has %s: VXLAN assumes an MTU of %d", self._local_address, _USUAL_MTU)
         return mtu or _USUAL_MTU
-
-
-def _drop_resets() -> None:
-    """On a thread in the namespace of a task that is about to stop. Loading rules takes milliseconds: most tasks listen
-    on no port and need none.
-    """
-    # The resolver's own socket is not the program's.
-    if sockets.has_listener(own=1):
-        libnftables.load(firewall.closing_rules())

@@ -96,6 +96,8 @@ _LINK: _Table = {
     "IFLA_PROTINFO": (12, _Nest(_PORT, flag=_NESTED)),
     "IFLA_GROUP": (27, _U32),
     "IFLA_NET_NS_FD": (28, _U32),
+    "IFLA_NUM_TX_QUEUES": (31, _U32),
+    "IFLA_NUM_RX_QUEUES": (32, _U32),
 }
 # The other end of a pair is described as a link is: struct ifinfomsg, then attributes.
 _INFO: _Table = {

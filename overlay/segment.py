@@ -39,6 +39,7 @@ from flota.overlay.addresses import (
 from flota.overlay.errors import KernelRefused
 from flota.overlay.forwarding import Forwarding
 from flota.overlay.links import (
+    ONE_QUEUE,
     UP,
     address_on,
     default_route,
@@ -170,7 +171,8 @@ class Segment:
             ("IFLA_IFNAME", port_name(task_id)),
             ("IFLA_MTU", mtu),
             ("IFLA_MASTER", self._entries.bridge),
-            veth(inner),
+            *ONE_QUEUE,
+            veth([*inner, *ONE_QUEUE]),
         ]
         self._routes.send([new_link(f"interface {name} of task {task_id}", outer)])
         if apart:

@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from flota.rpc import small_files
+
 _NET = Path("/proc/thread-self/net")
 # Each takes a millisecond, for the kernel goes through the sockets of all namespaces; the counts take nothing.
 _TABLES = ("tcp", "tcp6")
@@ -38,8 +40,8 @@ def _count() -> int:
     found = 0
     for name in _COUNTS:
         # Without IPv6 the second one is not there.
-        with suppress(FileNotFoundError), open(f"{_NET}/{name}") as file:
-            found += sum(int(line.split()[2]) for line in file if line.startswith("TCP"))
+        with suppress(FileNotFoundError):
+            found += int(small_files.read(f"{_NET}/{name}").partition(b"TCP")[2].split(None, 3)[2])
     return found
 
 

@@ -38,3 +38,23 @@ def test_a_rule_for_a_mark_that_is_put_twice_is_there_once(namespace: str) -> No
     assert [rules("-4"), rules("-6")] == [1, 1]
     send("mark_rule_removal")
     assert [rules("-4"), rules("-6")] == [0, 0]
+
+
+MANY = """
+from flota.overlay.errors import KernelRefused
+from flota.overlay.links import address_on
+from flota.overlay.netlink import RouteSocket
+with RouteSocket() as routes:
+    try:
+        routes.send(address_on(99 if n in {} else 1, "10.1.%d.%d/32" % divmod(n, 256), f"<{{n}}>") for n in range(1000))
+    except KernelRefused as error:
+        print(error)
+    print(len(routes.addresses(1)))
+"""
+
+
+@pytest.mark.parametrize("refused", [[0], [500], [999], [3, 998]])
+def test_of_many_requests_all_are_tried_and_the_first_refusal_is_raised(namespace: str, refused: list[int]) -> None:
+    error, count = run("ip", "netns", "exec", namespace, sys.executable, "-c", MANY.format(refused)).splitlines()
+    assert f"<{refused[0]}>" in error
+    assert int(count) == 1000 - len(refused)

@@ -1,11 +1,8 @@
 """A node's keys: the steps of their replacement, what is written down, what wg(8) is told."""
 
-from functools import partial
-
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from flota.overlay.forwarding import tunnel_end, wanted
 from flota.overlay.wireguard_keys import (
     PREFIX,
     OwnKeys,
@@ -17,6 +14,7 @@ from flota.overlay.wireguard_keys import (
 )
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.types_pb2 import TunnelKey
+from tests.unit.overlay.test_forwarding import wanted
 
 
 def test_the_steps_of_a_replacement() -> None:
@@ -103,7 +101,7 @@ def test_peers_that_stay_are_not_mentioned_again() -> None:
 
 def test_packets_go_to_the_newest_key_of_a_node_that_there_is_a_session_with() -> None:
     peer = NetworkPeer(task_id="t", addresses=["10.0.1.5/24"], node_id="there", vtep="192.0.2.2", ready=True)
-    assert wanted([peer], "here", "192.0.2.1", through=tunnel_end).endpoints == {}
+    assert wanted([peer], "here", "192.0.2.1", keys_with_session=frozenset()).endpoints == {}
     for generation in (7, 6):
         peer.tunnel_keys.add(generation=generation, public_key=b"%d" % generation)
     found = newest(peer.tunnel_keys)
@@ -111,11 +109,7 @@ def test_packets_go_to_the_newest_key_of_a_node_that_there_is_a_session_with() -
     assert found.generation == 7
 
     def ends(*greeted: bytes) -> set[str]:
-        return set(
-            wanted(
-                [peer], "here", "192.0.2.1", through=partial(tunnel_end, keys_with_session=set(greeted))
-            ).endpoints.values()
-        )
+        return set(wanted([peer], "here", "192.0.2.1", keys_with_session=frozenset(greeted)).endpoints.values())
 
     assert ends() == ends(b"6") == {tunnel_address("192.0.2.2", 6)}
     assert ends(b"6", b"7") == {tunnel_address("192.0.2.2", 7)}
