@@ -92,7 +92,8 @@ class Filters:
         state = scratch / _STATE
         quietly = _quietly(program, scratch)
         try:
-            done = await processes.run([*quietly, "create", "--bundle", str(scratch), _ID])
+            # If it were killed before it has recorded the container, `delete` would not find its process.
+            done = await to_the_end(processes.run([*quietly, "create", "--bundle", str(scratch), _ID]))
             if done.code != 0:
                 raise ContainerError(f"{program.name} could not compile the seccomp profile: {done.output}")
             self._learn(config, state / _ID)

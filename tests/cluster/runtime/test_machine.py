@@ -1,6 +1,8 @@
 """What a machine must have, and what is said when it has not. Needs root."""
 
+import asyncio
 import shutil
+import time
 
 import pytest
 
@@ -9,7 +11,8 @@ from flota.worker.runtime import cgroup_tuning, machine, mounts
 from flota.worker.runtime.container import BadContainer, Exit, Phase
 from flota.worker.runtime.machine import CGROUPS, RuntimeUnavailable
 from flota.worker.runtime.runtime import Runtime
-from tests.cluster.runtime.world import World
+from tests.cluster.runtime.world import World, eventually
+from tests.cluster.worker.test_restart import programs_below
 
 
 async def test_hybrid_control_groups_are_one_clear_error(world: World) -> None:
@@ -21,6 +24,23 @@ async def test_hybrid_control_groups_are_one_clear_error(world: World) -> None:
             await world.runtime().start()
     finally:
         mounts.unmount(CGROUPS / "unified")
+
+
+@pytest.mark.soak
+async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_process(world: World) -> None:
+    async def stop_after(limit: float | None) -> float:
+        runtime = world.runtime()
+        await runtime.start()
+        begun = time.monotonic()
+        await asyncio.wait([runtime._compiling], timeout=limit)
+        took = time.monotonic() - begun
+        await runtime.stop()
+        await eventually(lambda: not programs_below(world.directory), 10)
+        return took
+
+    whole = await stop_after(None)
+    for percent in range(100):
+        await stop_after(whole * percent / 100)
 
 
 async def test_what_is_not_installed_is_named(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

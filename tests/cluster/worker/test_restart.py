@@ -277,6 +277,8 @@ def programs_below(directory: Path) -> list[str]:
 async def test_a_worker_that_cannot_work_says_why(cluster: Cluster) -> None:
     answer = await cluster.machine.start(cluster.config(generic_resources=["gpu"]))
     assert answer == "failed invalid generic resource 'gpu': KIND=NUMBER or KIND=NAME is needed"
+    # As the daemon does: two workers never share a directory.
+    await cluster.machine.stop()
     answer = await cluster.machine.start(cluster.machine.config(cluster.machine.directory / "nobody"))
     assert answer.startswith("failed ")
     assert "nobody/cert.pem" in answer
