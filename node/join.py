@@ -60,11 +60,9 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         record.managers.add(node_id=issued.node_id, address=record.advertise_address)
         node.record = record
         node.bootstrap = BootstrapOptions(request, root_key)
-        # The worker gets ready for the cluster while there is none yet: it tries until its manager answers.
-        async with TaskGroup() as group:
-            group.create_task(node.manager.start(node.manager_config))
-            group.create_task(node.worker.reconfigure(node.worker_config))
-        await node.until_in_session()
+        # In this order: a worker that comes too early backs off for longer than both take.
+        await node.manager.start(node.manager_config)
+        await _enter_session(node)
         if request.spec.encryption.auto_lock_managers:
             await node.until_keys_locked()
         answer = await join_instructions(node)
