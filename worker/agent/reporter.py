@@ -78,7 +78,7 @@ class Reporter:
         newest: asyncio.Task[None] | None = None
         while True:
             await self._until_due()
-            some = self._due()
+            some, sent_at = self._due(), self._time()
             for one in some.values():
                 one.is_sent = True
             earlier, newest = newest, calls.create_task(self._report(send, some), name="reports of tasks")
@@ -88,7 +88,8 @@ class Reporter:
             while not newest.done() and not self._is_last_start():
                 self._wake.clear()
                 await self._wake.wait()
-            await asyncio.sleep(GAP)
+            # After the last start there is nothing more to collect.
+            await asyncio.sleep(sent_at + GAP - self._time() if self._is_last_start() else GAP)
 
     async def _report(self, send: Send, some: dict[str, _Waiting]) -> None:
         try:

@@ -12,12 +12,13 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import structlog
 from asyncinotify import Mask
 
+from flota.rpc import small_files
 from flota.rpc.background import cancel, lasting
 from flota.rpc.stored import json_text, read_json, to_dataclass
 from flota.worker.logs import chain
@@ -43,7 +44,7 @@ class Rule:
 
     def write(self, bundle: Path) -> None:
         """For workers that come later. Raises OSError."""
-        (bundle / _FILE).write_bytes(json_text(asdict(self)))
+        small_files.write(f"{bundle}/{_FILE}", json_text(vars(self), indent=None))
 
     @classmethod
     def read(cls, bundle: Path) -> "Rule | None":

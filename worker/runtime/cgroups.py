@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from flota.rpc import small_files
 from flota.worker.runtime.machine import CGROUPS, Machine
 
 _MONITORS = "monitors"
@@ -74,7 +75,7 @@ class Cgroups:
         """Move a monitor out of the daemon's groups, so that it survives when those are killed."""
         for group in self._monitors:
             try:
-                _write(group / "cgroup.procs", str(pid))
+                _write(f"{group}/cgroup.procs", str(pid))
             except FileNotFoundError:
                 # An earlier worker may have removed the empty group when it stopped.
                 group.mkdir(parents=True, exist_ok=True)
@@ -89,7 +90,7 @@ class Cgroups:
         """Whether the kernel killed a process of the container because its memory limit was reached."""
         name = "memory.events" if self._unified else "memory.oom_control"
         with suppress(FileNotFoundError):
-            for line in (self._memory / container_id / name).read_text().splitlines():
+            for line in small_files.read(f"{self._memory}/{container_id}/{name}").decode().splitlines():
                 if line.startswith("oom_kill "):
                     return int(line.split()[1]) > 0
         return False
@@ -190,7 +191,7 @@ def _text(file: Path) -> str:
         return ""
 
 
-def _write(file: Path, text: str) -> None:
+def _write(file: Path | str, text: str) -> None:
     descriptor = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.write(descriptor, text.encode())

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from flota.rpc import small_files
 from flota.rpc.threads import Threads
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
@@ -19,8 +20,9 @@ from flota.worker.logs.rotation import Rule
 from flota.worker.runtime import bundle, cdi, devices, monitor, mount_config, mounts, rootfs, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
-from flota.worker.runtime.container import BadContainer, Container
+from flota.worker.runtime.container import BadContainer, Container, Log
 from flota.worker.runtime.filters import Filters
+from flota.worker.runtime.findings import Findings
 from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.monitor import Record
 from flota.worker.runtime.oci import Program
@@ -29,8 +31,8 @@ from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 from flota.worker.volumes import Volumes, copy_up
 
-# Containers created at once: more would wait for each other in the kernel, which spends the time on mounts and cgroups.
-AT_ONCE = 4
+# Containers created at once: enough for each step to be done in batches (rpc/threads.py).
+AT_ONCE = 16
 _CREATE_LIMIT = 60.0
 
 
@@ -45,23 +47,27 @@ class Maker:
     mounter: mounts.Mounter
     volumes: Volumes
     threads: Threads
+    cgroup_thread: Threads
     filters: Filters
     described_devices: cdi.Reader
     users: UserNamespace | None = None
+    _findings: Findings = field(init=False, default_factory=Findings)
     _turns: asyncio.Semaphore = field(init=False, default_factory=lambda: asyncio.Semaphore(AT_ONCE))
 
     async def make(self, container: Container, paths: ContainerPaths) -> Record:
         """Create a container in `paths`. Raises BadContainer, ContainerError, OSError, and does not clean up then."""
+        users = self._users_of(container)
+        assemble = partial(rootfs.assemble, container, paths, self.mounter, self._findings, users)
+        write_bundle = partial(self._write_bundle, container, paths)
         async with self._turns:
-            account, own = await self.mounter.call(
-                rootfs.assemble, container, paths, self.mounter, self._users_of(container)
-            )
             if not container.task.spec.container.mounts and not container.image.volumes:
-                return await self._finish(container, paths, account, own, [])
+                config = await self.mounter.call(lambda: write_bundle(*assemble(), []))
+                return await self._finish(container, paths, config)
+            account, own = await self.mounter.call(assemble)
         # Volumes may be slow: they copy the image's files, or are mounted from a server.
         wanted = await self._wanted_mounts(container, paths)
         async with self._turns:
-            return await self._finish(container, paths, account, own, wanted)
+            return await self._finish(container, paths, await self.mounter.call(write_bundle, account, own, wanted))
 
     def _users_of(self, container: Container) -> UserNamespace | None:
         """Raises BadContainer."""
@@ -73,16 +79,7 @@ class Maker:
             raise BadContainer("a container in namespaces of the node has to have the node's users here: --userns host")
         return None if spec.userns else self.users
 
-    async def _finish(
-        self,
-        container: Container,
-        paths: ContainerPaths,
-        account: Account,
-        own: list[HostMount],
-        wanted: list[HostMount],
-    ) -> Record:
-        placed = mount_config.arrange(wanted, own)
-        config = await self.threads.call(partial(self._write_bundle, container, paths, account, placed))
+    async def _finish(self, container: Container, paths: ContainerPaths, config: dict[str, Any]) -> Record:
         spec = container.task.spec.container
         order = monitor.Order(
             container.id,
@@ -100,9 +97,15 @@ class Maker:
         return record
 
     def _write_bundle(
-        self, container: Container, paths: ContainerPaths, account: Account, placed: list[HostMount]
+        self,
+        container: Container,
+        paths: ContainerPaths,
+        account: Account,
+        files: list[HostMount],
+        wanted: list[HostMount],
     ) -> dict[str, Any]:
-        rootfs.check_program(container, paths.rootfs, placed)
+        placed = mount_config.arrange(wanted, files)
+        self._findings.check_program(container, paths.rootfs, placed)
         spec = container.task.spec.container
         found = devices.find(spec.devices) if not spec.privileged else devices.everything()
         users = self._users_of(container)
@@ -112,13 +115,13 @@ class Maker:
             catalogue = self.described_devices.read()
             names = cdi.chosen(catalogue, given, of_service=bool(container.task.service_id))
             cdi.add(config, catalogue, names)
-        paths.config.write_text(self.filters.text(config))
+        small_files.write(paths.config, self.filters.text(config).encode())
         if container.log.kept:
             _prepare_log(container, paths)
         return config
 
     async def _place(self, monitor_pid: int) -> None:
-        await self.threads.call(partial(self.cgroups.place_monitor, monitor_pid))
+        await self.cgroup_thread.finish(partial(self.cgroups.place_monitor, monitor_pid))
 
     async def _wanted_mounts(self, container: Container, paths: ContainerPaths) -> list[HostMount]:
         """The spec's mounts, and an anonymous volume for each one that the image declares."""
@@ -192,5 +195,10 @@ def _prepare_log(container: Container, paths: ContainerPaths) -> None:
     log = container.log
     if container.again:
         chain.begin(paths.log, log.size, log.files - 1)
-    if log.files > 1:
-        Rule(log.size, log.files, log.compress).write(paths.bundle)
+    if (rule := rotation_of(log)) is not None:
+        rule.write(paths.bundle)
+
+
+def rotation_of(log: Log) -> Rule | None:
+    """How a log is rotated; None if it has no second file."""
+    return Rule(log.size, log.files, log.compress) if log.kept and log.files > 1 else None

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from flota.worker.runtime import rootfs_paths, users
-from flota.worker.runtime.container import BadContainer
+from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.exec import Size
 
 _NAME_SYNTAX = "KEY=VALUE is needed, with a key, or KEY"
@@ -76,3 +76,5 @@ def _account(wanted: Execution, base: dict[str, Any], root: Path) -> users.Accou
         )
     except users.UnknownAccount as error:
         raise BadContainer(f"{error}: give a user of the image, or a number") from None
+    except OSError as error:
+        raise ContainerError(f"the container's users could not be read: {error}") from None

@@ -12,11 +12,12 @@ import signal
 import subprocess
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from flota.rpc import small_files
 from flota.rpc.background import to_the_end
 from flota.rpc.stored import json_text, read_json, to_dataclass
 from flota.worker.runtime import processes
@@ -28,8 +29,6 @@ _OUT_OF_MEMORY = "oom"
 _RECORD = "record.json"
 # Gives a monitor about a third of other processes' CPU time on a busy machine.
 _NICENESS = 5
-# Bytes: 52 numbers and a short name (proc(5)).
-_LONGEST_STAT = 2048
 _DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 Place = Callable[[int], Coroutine[Any, Any, None]]
@@ -47,9 +46,7 @@ class Record:
 
     def write(self, bundle: Path) -> None:
         """Write the record, which marks the container as completely created."""
-        temporary = bundle / f"{_RECORD}.new"
-        temporary.write_bytes(json_text(asdict(self)))
-        temporary.rename(bundle / _RECORD)
+        small_files.replace(f"{bundle}/{_RECORD}", json_text(vars(self), indent=None))
 
     @classmethod
     def read(cls, bundle: Path) -> "Record | None":
@@ -82,7 +79,7 @@ class Order:
 async def launch(order: Order, conmon: str, program: Program, place: Place, limit: float) -> Record:
     """Start conmon and let it create the container. Raises ContainerError, after conmon has ended.
 
-    `place` moves conmon into its control group before it starts anything.
+    `place` moves conmon into its control group before it starts anything; if it is cancelled, it finishes that first.
     """
     with Pipe() as reports, Pipe() as start:
         try:
@@ -107,7 +104,7 @@ async def launch(order: Order, conmon: str, program: Program, place: Place, limi
             raise ContainerError(f"{conmon} could not be started: {error}") from None
         try:
             reports.close_writer()
-            await to_the_end(place(process.pid))
+            await place(process.pid)
             os.write(start.writer, b"\n")
             async with asyncio.timeout(limit):
                 pid = await _answer(reports.reader)
@@ -129,7 +126,7 @@ async def launch(order: Order, conmon: str, program: Program, place: Place, limi
 def _command(order: Order, conmon: str, program: Program) -> list[str]:
     command = [
         *(conmon, "--api-version", "--sync", "--cid", order.container_id, "--cuuid", order.container_id),
-        *("--bundle", str(order.bundle), "--full-attach", "--container-pidfile", str(order.bundle / "pid")),
+        *("--bundle", str(order.bundle), "--full-attach", "--container-pidfile", f"{order.bundle}/pid"),
         *("--persist-dir", str(order.bundle), "--no-sync-log", *_log(order)),
         *("--runtime", program.path, *(f"--runtime-arg={option}" for option in program.options)),
     ]
@@ -233,13 +230,13 @@ class Monitored:
         if code is None:
             # The monitor died first: nothing reads the container's output or exit code any longer, so kill it.
             self.signal(signal.SIGKILL)
-        killed = (self._bundle / _OUT_OF_MEMORY).exists() or self._out_of_memory()
+        killed = code != 0 and (os.access(f"{self._bundle}/{_OUT_OF_MEMORY}", os.F_OK) or self._out_of_memory())
         self._close_descriptors()
-        self.exit.set_result(Exit(code, oom_killed=killed and code != 0, by_reboot=code is None and self._by_reboot))
+        self.exit.set_result(Exit(code, oom_killed=killed, by_reboot=code is None and self._by_reboot))
 
     def _code(self) -> int | None:
         try:
-            return int((self._bundle / _EXIT).read_text())
+            return int(small_files.read(f"{self._bundle}/{_EXIT}"))
         except (FileNotFoundError, ValueError):
             return None
 
@@ -269,8 +266,7 @@ def _open(pid: int, since: int) -> int:
 def started(pid: int) -> int:
     """Start time of a process, in clock ticks since boot; 0 if it has ended."""
     try:
-        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
-            return int(file.read(_LONGEST_STAT).rpartition(b")")[2].split()[19])
+        return int(small_files.read(f"/proc/{pid}/stat").rpartition(b")")[2].split()[19])
     except (FileNotFoundError, ProcessLookupError):
         return 0
 

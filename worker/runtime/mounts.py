@@ -31,6 +31,7 @@ _MS_REC = 16384
 _MS_PRIVATE = 1 << 18
 _SYS_OPENAT2 = 437
 _RESOLVE_IN_ROOT = 0x10
+_OPEN_TRIES = 10_000
 _CLONE_FS = 0x200
 _MNT_DETACH = 2
 _ESCAPE = re.compile(r"\\([0-7]{3})")
@@ -86,7 +87,11 @@ def open_inside(root: Path, path: str, flags: int) -> int:
     top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         how = struct.pack("QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT)
-        found: int = _libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
+        for _ in range(_OPEN_TRIES):
+            found: int = _libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
+            # Any mount or rename on the machine while a ".." is resolved means EAGAIN (openat2(2)).
+            if found >= 0 or ctypes.get_errno() != errno.EAGAIN:
+                break
         _check(min(found, 0), Path(path))
         return found
     finally:
@@ -134,6 +139,22 @@ def unmount_below(directory: Path) -> None:
     while found := below(directory):
         for target in found:
             unmount(target)
+
+
+def unmount_directories(parent: Path) -> None:
+    """Unmount everything at and below the directories in `parent`, and remove empty ones. Raises OSError.
+
+    The node's table of mounts has lines for every container, so it is read only if a directory is left.
+    """
+    try:
+        with os.scandir(parent) as entries:
+            directories = [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
+        for directory in directories:
+            _libc.umount2(os.fsencode(directory), _MNT_DETACH)
+            # Fails if something is still mounted there, or could be further down.
+            os.rmdir(directory)
+    except OSError:
+        unmount_below(parent)
 
 
 def delete(directory: Path) -> None:
@@ -271,4 +292,4 @@ class Mounter:
 
 
 def _escape(path: Path) -> str:
-    return re.sub(r"([\\:,])", r"\\\1", str(path))
+    return str(path).replace("\\", "\\\\").replace(":", "\\:").replace(",", "\\,")

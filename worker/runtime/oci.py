@@ -167,10 +167,10 @@ class Program:
 
     def started(self, container_id: str) -> bool:
         """Whether a created container has been started."""
-        return not self._fifo(container_id).exists()
+        return not os.path.exists(self._fifo(container_id))
 
-    def _fifo(self, container_id: str) -> Path:
-        return self.state_root / container_id / "exec.fifo"
+    def _fifo(self, container_id: str) -> str:
+        return f"{self.state_root}/{container_id}/exec.fifo"
 
     def close(self) -> None:
         """Free the copy in memory."""

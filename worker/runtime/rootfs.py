@@ -22,9 +22,11 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
 
-from flota.worker.runtime import bundle, entrypoint, mount_config, mounts, rootfs_paths, users
+from flota.rpc import small_files
+from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, PlacedFile
+from flota.worker.runtime.findings import Findings
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 
@@ -55,11 +57,6 @@ class ContainerPaths:
     def rootfs(self) -> Path:
         """The mount point of the overlay."""
         return self.bundle / "rootfs"
-
-    @cached_property
-    def mount_points(self) -> tuple[Path, ...]:
-        """Where this node has mounted something for the container, or may have."""
-        return self.rootfs, self.bundle / _NETWORK, self.bundle / _FILES
 
     @cached_property
     def config(self) -> Path:
@@ -94,7 +91,11 @@ def make_skeleton(skeleton: Path) -> None:
 
 
 def assemble(
-    container: Container, paths: ContainerPaths, mounter: mounts.Mounter, users: UserNamespace | None = None
+    container: Container,
+    paths: ContainerPaths,
+    mounter: mounts.Mounter,
+    findings: Findings,
+    users: UserNamespace | None = None,
 ) -> tuple[Account, list[HostMount]]:
     """Mount the root and write the container's files. Returns the account to run as, and the mounts of the files.
 
@@ -102,41 +103,22 @@ def assemble(
     """
     try:
         upper, work = paths.state / "upper", paths.state / "work"
+        for directory in (paths.bundle, paths.state):
+            directory.mkdir(parents=True, exist_ok=True)
         for directory in (paths.rootfs, upper, work):
-            directory.mkdir(parents=True, exist_ok=container.again)
+            directory.mkdir(exist_ok=container.again)
         with users.acting() if users is not None else nullcontext():
             seen = users.inside if users is not None else None
             mounter.overlay(
                 paths.rootfs, paths.skeleton, container.layers, upper, work, again=container.again, seen=seen
             )
-            account = _account(container, paths.rootfs)
+            account = findings.account(container, paths.rootfs)
             _working_directory(container, paths.rootfs, account, _owner(users))
         own = _owner(users)
         network = _network_files(container, paths.bundle, own)
         return account, [*network, *_placed_files(container.files, paths.bundle, own)]
     except OSError as error:
         raise ContainerError(f"the container's root could not be made: {error}") from None
-
-
-def check_program(container: Container, rootfs: Path, placed: list[HostMount]) -> None:
-    """Check that the container's program exists and can be executed. Raises BadContainer."""
-    targets = [one.target for one in placed]
-
-    def covered(path: str) -> bool:
-        return any(path == target or path.startswith(f"{target}/") for target in targets)
-
-    variables = dict(one.partition("=")[::2] for one in bundle.environment(container))
-    search = [one for one in variables.get("PATH", "").split(":") if one]
-    entrypoint.check(rootfs, bundle.arguments(container)[0], bundle.directory(container), search, covered)
-
-
-def _account(container: Container, rootfs: Path) -> Account:
-    spec = container.task.spec.container
-    passwd, group = rootfs_paths.read_text(rootfs, "/etc/passwd"), rootfs_paths.read_text(rootfs, "/etc/group")
-    try:
-        return users.resolve(spec.user or container.image.user, spec.groups, passwd, group)
-    except users.UnknownAccount as error:
-        raise BadContainer(str(error)) from None
 
 
 def _owner(users: UserNamespace | None) -> Account:
@@ -146,6 +128,8 @@ def _owner(users: UserNamespace | None) -> Account:
 
 def _working_directory(container: Container, rootfs: Path, account: Account, root: Account) -> None:
     wanted = bundle.directory(container)
+    if wanted == "/":
+        return
     path = rootfs_paths.resolve(rootfs, wanted)
     if path.is_dir():
         return
@@ -171,9 +155,12 @@ def _network_files(container: Container, directory: Path, root: Account) -> list
     room = NETWORK_FILES_ROOM + sum(-(-len(text.encode()) // _PAGE) * _PAGE for text in contents.values())
     mounts.small_tmpfs(place, room)
     os.chown(place, root.uid, root.gid)
+    result = []
     for name, text in contents.items():
-        _write(place / name, text.encode(), 0o644, root.uid, root.gid)
-    return [mount_config.file(f"/etc/{name}", place / name, read_only=False) for name in contents]
+        source = place / name
+        _write(source, text.encode(), 0o644, root.uid, root.gid)
+        result.append(mount_config.file(f"/etc/{name}", source, read_only=False))
+    return result
 
 
 def edit_hosts(paths: ContainerPaths, change: Callable[[str], str]) -> None:
@@ -229,7 +216,9 @@ def _placed_files(files: tuple[PlacedFile, ...], directory: Path, root: Account)
 def _write(file: Path, data: bytes, mode: int, uid: int = 0, gid: int = 0) -> None:
     """Write a file with exactly this mode, independent of the umask."""
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as target:
-        target.write(data)
+    try:
+        small_files.write_all(descriptor, data)
         os.fchown(descriptor, uid, gid)
         os.fchmod(descriptor, mode)
+    finally:
+        os.close(descriptor)

@@ -3,6 +3,7 @@
 `resolve` is only for roots in which nothing runs yet, because nothing may change between resolving a path and using it.
 """
 
+import errno
 import os
 import stat
 from pathlib import Path
@@ -11,6 +12,8 @@ from flota.worker.runtime import mounts
 from flota.worker.runtime.container import BadContainer
 
 _MAX_LINKS = 40
+# Errors that come from what the root holds, not from the machine's state. EXDEV: a magic link (openat2(2)).
+_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EACCES, errno.EXDEV)
 # Limit for /etc/passwd and /etc/group; a line has about 60 bytes.
 LARGEST_TEXT = 1 << 20
 
@@ -62,11 +65,13 @@ def _resolve(root: Path, path: str) -> str:
 def read_text(root: Path, path: str) -> str:
     """Text of a file in `root`, where processes may run; empty if it does not exist or is no regular file.
 
-    Raises BadContainer when it is too large.
+    Raises BadContainer when it is too large, OSError when it cannot be told whether it exists.
     """
     try:
         found = mounts.open_inside(root, path, os.O_PATH)
-    except OSError:
+    except OSError as error:
+        if error.errno not in _ABSENT:
+            raise
         return ""
     try:
         if not stat.S_ISREG(os.fstat(found).st_mode):

@@ -58,7 +58,7 @@ from flota.worker.runtime.container import (
     PlacedFile,
     Running,
 )
-from flota.worker.runtime.create import AT_ONCE, Maker
+from flota.worker.runtime.create import Maker, rotation_of
 from flota.worker.runtime.exec import CannotRun, Command
 from flota.worker.runtime.exec_spec import Execution, process_of
 from flota.worker.runtime.filters import Filters
@@ -141,8 +141,10 @@ class Runtime:
             os.chown(self._bundles, -1, self._users.ids.first_group)
             self._bundles.chmod(0o710)
         self._mounter = mounts.Mounter(self._layers)
-        # Creations mostly wait for the kernel, removals use the processors.
-        self._threads = Threads("runtime", AT_ONCE + (os.cpu_count() or 1))
+        # Some calls wait for a disk, removals use the processors.
+        self._threads = Threads("runtime", 4 + (os.cpu_count() or 1))
+        # The kernel has one lock for changes of control groups: more threads would only wait for it.
+        self._cgroup_thread = Threads("cgroups")
         await self._in_thread(self._cgroups.prepare)
         self._machine = machine.with_swap_known(self._machine)
         self._gauges = Gauges(self._machine)
@@ -155,6 +157,7 @@ class Runtime:
             self._mounter,
             self.volumes,
             self._threads,
+            self._cgroup_thread,
             filters,
             self.described_devices,
             self._users,
@@ -200,6 +203,7 @@ class Runtime:
         await self._in_thread(self._cgroups.close)
         self._mounter.stop()
         self._threads.stop()
+        self._cgroup_thread.stop()
         self._program.close()
 
     @property
@@ -243,7 +247,7 @@ class Runtime:
                 if isinstance(error, OSError):
                     raise ContainerError(f"the container could not be created: {error}") from None
                 raise
-            self._follow(container.id, record)
+            self._follow(container.id, record, rotation_of(container.log))
 
     def warm_up(self) -> None:
         """Warm up the kernel's cgroup lock before a container is created. Cheap, may be called at any time."""
@@ -477,7 +481,9 @@ class Runtime:
                 except ContainerError:
                     log.exception("cannot clean up after container %s, which was half created", container_id)
                 continue
-            one = self._containers.get(container_id) or self._follow(container_id, record)
+            one = self._containers.get(container_id)
+            if one is None:
+                one = self._follow(container_id, record, Rule.read(self._bundles / container_id))
             if one.has_ended:
                 result[container_id] = ContainerState(Phase.ENDED, exit=one.exit.result())
             else:
@@ -495,12 +501,13 @@ class Runtime:
             found[name] = Record.lost() if self._paths(name).log.exists() else None
         return found
 
-    def _follow(self, container_id: str, record: Record) -> Monitored:
-        one = Monitored(record, self._bundles / container_id, lambda: self._cgroups.out_of_memory(container_id))
+    def _follow(self, container_id: str, record: Record, rule: Rule | None) -> Monitored:
+        paths = self._paths(container_id)
+        one = Monitored(record, paths.bundle, lambda: self._cgroups.out_of_memory(container_id))
         self._containers[container_id] = one
-        if (rule := Rule.read(self._bundles / container_id)) is not None:
-            self._rotation.follow(container_id, self._paths(container_id).log, rule)
-        self._shipper.follow(container_id, self._paths(container_id).log, one.exit)
+        if rule is not None:
+            self._rotation.follow(container_id, paths.log, rule)
+        self._shipper.follow(container_id, paths.log, one.exit)
         return one
 
     def _known(self, container_id: str) -> Monitored:
@@ -539,7 +546,7 @@ class Runtime:
 
     async def _leave_group(self, container_id: str) -> None:
         deadline = asyncio.get_running_loop().time() + _LEAVE_LIMIT
-        while not await self._in_thread(self._cgroups.remove, container_id):
+        while not await self._cgroup_thread.call(partial(self._cgroups.remove, container_id)):
             if asyncio.get_running_loop().time() > deadline:
                 raise ContainerError(f"processes of container {container_id} do not end though they were killed")
             await self._in_thread(self._cgroups.kill, container_id)
@@ -547,10 +554,7 @@ class Runtime:
 
     def _delete(self, container_id: str, keep_log: bool, keep_files: bool) -> None:
         paths = self._paths(container_id)
-        # There is rarely another mount: so the node's table of mounts, a line for each, is read once and not twice.
-        for place in paths.mount_points:
-            mounts.unmount(place)
-        mounts.unmount_below(paths.bundle)
+        mounts.unmount_directories(paths.bundle)
         kept = keep_log and paths.log.exists()
         disk = [one for one in paths.state.iterdir() if one.is_dir()] if kept else [paths.state]
         if keep_files:

@@ -1,6 +1,7 @@
 """Events of this node's containers, images and volumes for `docker events`: keeps the latest, and streams new ones."""
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
 
@@ -43,7 +44,7 @@ class History:
         )
 
     def _publish(self, event: ContainerEvent) -> None:
-        event.at.GetCurrentTime()
+        event.at.seconds, event.at.nanos = divmod(time.time_ns(), 1_000_000_000)
         self._events.append(event)
         for queue in self._listeners:
             queue.put_nowait(event)

@@ -33,6 +33,8 @@ class Endings:
 
     async def over(self) -> None:
         """Returns when no task is ending, or after LONGEST."""
+        if not self._count:
+            return
         with suppress(TimeoutError):
             async with asyncio.timeout(LONGEST):
                 await self._none.wait()

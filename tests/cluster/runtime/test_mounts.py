@@ -9,7 +9,7 @@ import pytest
 from flota.v1.types_pb2 import Driver, Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, Exit, PlacedFile
-from flota.worker.runtime.mounts import mount, unmount
+from flota.worker.runtime.mounts import below, bind_at, delete, mount, unmount, unmount_below, unmount_directories
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.volumes import VolumeInUse, VolumeNotFound
 from tests.cluster.runtime.world import World, eventually, running, said
@@ -257,3 +257,19 @@ for file in hosts hostname resolv.conf; do
 done
 """
     assert await said(world, runtime, world.container(line)) == ["# mine", "fits", "full"] * 3
+
+
+@pytest.mark.parametrize("places", [["a", "b"], ["a", "a"], ["a", "b/deep/down"]])
+def test_a_bundle_is_deleted_without_what_was_mounted_in_it(tmp_path: Path, places: list[str]) -> None:
+    data, bundle = tmp_path / "data", tmp_path / "bundle"
+    data.mkdir()
+    (data / "file").touch()
+    try:
+        for place in places:
+            bind_at(data, "", bundle / place, read_only=False)
+        unmount_directories(bundle)
+        assert below(bundle) == []
+        delete(bundle)
+        assert (data / "file").exists()
+    finally:
+        unmount_below(bundle)

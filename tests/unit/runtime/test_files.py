@@ -3,6 +3,8 @@
 import os
 import platform
 import struct
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -52,6 +54,17 @@ def test_text_of_what_is_no_file_is_empty(root: Path) -> None:
     assert rootfs_paths.read_text(root, "/nothing") == ""
     os.mkfifo(root / "fifo")
     assert rootfs_paths.read_text(root, "/fifo") == ""
+
+
+def test_a_link_upwards_is_followed_while_files_are_renamed_elsewhere(root: Path, tmp_path: Path) -> None:
+    (tmp_path / "a").touch()
+    renames = "import os\nprint(flush=True)\nwhile True: os.rename('a', 'b'); os.rename('b', 'a')"
+    with subprocess.Popen([sys.executable, "-c", renames], cwd=tmp_path, stdout=subprocess.PIPE) as renaming:
+        try:
+            renaming.stdout.readline()
+            assert {rootfs_paths.read_text(root, "/a/up/out/file") for _ in range(10_000)} == {"text"}
+        finally:
+            renaming.kill()
 
 
 def test_a_file_of_a_container_has_a_limit(root: Path) -> None:

@@ -100,7 +100,7 @@ async def test_the_last_of_the_tasks_that_start_does_not_wait_for_an_answer_abou
     # Two calls are on their way.
     reporter.put("d", status(RUNNING))
     await asyncio.sleep(5)
-    assert managing.calls == [(0.5, {"a": RUNNING}), (0.72, {"b": RUNNING, "c": RUNNING}), (1.02, {"d": RUNNING})]
+    assert managing.calls == [(0.5, {"a": RUNNING}), (0.7, {"b": RUNNING, "c": RUNNING}), (1.0, {"d": RUNNING})]
     running.cancel()
 
 
@@ -238,3 +238,16 @@ def test_waits_grow_to_two_seconds_and_begin_anew_after_a_session() -> None:
 def test_generic_resources_that_make_no_sense(words: list[str]) -> None:
     with pytest.raises(ValueError, match="generic resource"):
         generic_resources(words)
+
+
+@virtual
+async def test_last_starts_keep_the_gap_between_calls() -> None:
+    reporter, managing = Reporter(), Managing()
+    managing.takes = 0.5
+    running = asyncio.create_task(reporter.run(managing.send))
+    reporter.put("a", status(RUNNING))
+    await asyncio.sleep(0.005)
+    reporter.put("b", status(RUNNING))
+    await asyncio.sleep(5)
+    assert managing.calls == [(0.5, {"a": RUNNING}), (0.52, {"b": RUNNING})]
+    running.cancel()

@@ -1,0 +1,69 @@
+"""What is looked up in a container's root before it starts: its user, and whether its program can be executed.
+
+Layers never change, and their names are not used twice. So the answers for one replica hold for the next, and are
+cached; refusals are not. A container that is started again may have changed its files, and is always looked into.
+"""
+
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from flota.worker.runtime import bundle, entrypoint, rootfs_paths, users
+from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.container import BadContainer, Container
+from flota.worker.runtime.users import Account
+
+T = TypeVar("T")
+
+# Most cached answers of each kind.
+_KEPT = 256
+
+
+class Findings:
+    """One for all containers of a node. Blocking; may be called in any thread."""
+
+    def __init__(self) -> None:
+        self._accounts: dict[Hashable, Account] = {}
+        self._programs: dict[Hashable, None] = {}
+
+    def account(self, container: Container, rootfs: Path) -> Account:
+        """The account that the container runs as. Raises BadContainer."""
+        spec = container.task.spec.container
+        question = (spec.user or container.image.user, tuple(spec.groups))
+        return _once(self._accounts, container, question, partial(_account, rootfs, *question))
+
+    def check_program(self, container: Container, rootfs: Path, placed: Sequence[HostMount]) -> None:
+        """Check that the container's program exists and can be executed. Raises BadContainer."""
+        search = dict(one.split("=", 1) for one in bundle.environment(container)).get("PATH", "")
+        targets = tuple(one.target for one in placed)
+        question = (bundle.arguments(container)[0], bundle.directory(container), search, targets)
+        _once(self._programs, container, question, partial(_check_program, rootfs, *question))
+
+
+def _once(known: dict[Hashable, T], container: Container, question: Hashable, look: Callable[[], T]) -> T:
+    if container.again:
+        return look()
+    key = (container.layers, question)
+    with suppress(KeyError):
+        return known[key]
+    if len(known) >= _KEPT:
+        known.clear()
+    answer = known[key] = look()
+    return answer
+
+
+def _account(rootfs: Path, user: str, groups: Sequence[str]) -> Account:
+    passwd, group = rootfs_paths.read_text(rootfs, "/etc/passwd"), rootfs_paths.read_text(rootfs, "/etc/group")
+    try:
+        return users.resolve(user, groups, passwd, group)
+    except users.UnknownAccount as error:
+        raise BadContainer(str(error)) from None
+
+
+def _check_program(rootfs: Path, program: str, directory: str, search: str, targets: Sequence[str]) -> None:
+    def covered(path: str) -> bool:
+        return any(path == target or path.startswith(f"{target}/") for target in targets)
+
+    entrypoint.check(rootfs, program, directory, [one for one in search.split(":") if one], covered)
