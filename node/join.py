@@ -62,7 +62,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         node.bootstrap = BootstrapOptions(request, root_key)
         # In this order: a worker that comes too early backs off for longer than both take.
         await node.manager.start(node.manager_config)
-        await _enter_session(node)
+        await enter_session(node)
         if request.spec.encryption.auto_lock_managers:
             await node.until_keys_locked()
         answer = await join_instructions(node)
@@ -87,7 +87,7 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         async with TaskGroup() as group:
             if issued.role == NodeRole.NODE_ROLE_MANAGER:
                 group.create_task(node.manager.start(node.manager_config))
-            group.create_task(_enter_session(node))
+            group.create_task(enter_session(node))
         await asyncio.to_thread(records.adopt_joining, node.paths.record)
     if issued.role != NodeRole.NODE_ROLE_MANAGER:
         node.begin(node.manager.discard_spare())
@@ -111,7 +111,8 @@ async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> Issued
     return issued
 
 
-async def _enter_session(node: Node) -> None:
+async def enter_session(node: Node) -> None:
+    """Tell the worker of the node's membership, and wait until it has a session. Raises ChildFailed."""
     await node.worker.reconfigure(node.worker_config)
     await node.until_in_session()
 

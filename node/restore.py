@@ -14,7 +14,7 @@ import structlog
 
 from flota.manager.bootstrap import restored_identity
 from flota.node import addresses
-from flota.node.join import entering, join_instructions
+from flota.node.join import enter_session, entering, join_instructions
 from flota.node.node import BootstrapOptions, Node
 from flota.rpc.backups import Backup, read_backup
 from flota.rpc.errors import InvalidArgument
@@ -87,7 +87,6 @@ async def _begin(node: Node, options: RestoreRequest.Options, cluster: Cluster, 
     node.record = record
     node.bootstrap = BootstrapOptions(InitRequest(), b"", file, backup.header.index)
     await node.manager.start(node.manager_config)
-    await node.worker.reconfigure(node.worker_config)
-    await node.until_in_session()
+    await enter_session(node)
     if cluster.spec.encryption.auto_lock_managers:
         await node.until_keys_locked()

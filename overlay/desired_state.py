@@ -39,7 +39,7 @@ class DesiredState:
 
     def in_use(self) -> set[str]:
         """Networks that this node needs: some task is attached to them, or they publish ports."""
-        attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks[:]}
+        attached = {attachment.network_id for task in self.tasks.values() for attachment in task.networks}
         return attached | self.ingress().keys()
 
     def tasks_on(self, network_id: str) -> list[Task]:

@@ -29,7 +29,7 @@ class Encryption:
         self._model = model
         self._key_times = (key_life, key_settle)
         # Peers' keys with a session, as of when some peers had two keys; and whether some of those had no session yet.
-        self._keys_with_session: set[bytes] = set()
+        self._keys_with_session: frozenset[bytes] = frozenset()
         self._awaits_sessions = False
         # Whether there may be tunnels: those of an earlier worker are not known yet.
         self._is_used = True
@@ -101,14 +101,14 @@ class Encryption:
         await self._kernel.call(self._tunnels.program, peers)
         replaced = [newest(keys) for keys in peers.values() if len(keys) > 1]
         if replaced:
-            self._keys_with_session = await self._kernel.call(self._tunnels.keys_with_session)
+            self._keys_with_session = frozenset(await self._kernel.call(self._tunnels.keys_with_session))
         self._awaits_sessions = any(
             key is not None and key.public_key not in self._keys_with_session for key in replaced
         )
 
     def keys_with_session(self, network_id: str) -> frozenset[bytes] | None:
         """Other nodes' keys that packets of a network can be sent with at once; None if it is not encrypted."""
-        return frozenset(self._keys_with_session) if self.is_encrypted(network_id) else None
+        return self._keys_with_session if self.is_encrypted(network_id) else None
 
     async def follow(self, dirty: set[str], in_use: Iterable[str]) -> set[str]:
         """The same after changes of the networks `dirty`; returns those of them that have to be tried again."""

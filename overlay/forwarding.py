@@ -14,7 +14,6 @@ A peer without addresses is a node that takes part in an ingress network without
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Set
 from dataclasses import dataclass, field
-from itertools import filterfalse
 from typing import NamedTuple
 
 from flota.overlay.addresses import node_hop, node_mac
@@ -136,7 +135,7 @@ class ForwardingTable:
         return self._wanted
 
     def _claims_of(self, peer: NetworkPeer) -> Iterator[tuple[_Claimed, str, str]]:
-        here, vtep, addresses = self._viewpoint, peer.vtep, peer.addresses[:]
+        here, vtep, addresses = self._viewpoint, peer.vtep, peer.addresses
         if not addresses and not here.ingress:
             return
         end = mac = ""
@@ -159,14 +158,10 @@ class ForwardingTable:
 def difference(old: Forwarding, new: Forwarding) -> ForwardingChange:
     """The changes from `old` to `new`."""
     return ForwardingChange(
-        put_endpoints=_news(old.endpoints, new.endpoints),
+        put_endpoints=tuple(new.endpoints.items() - old.endpoints.items()),
         drop_endpoints=tuple((mac, vtep) for mac, vtep in old.endpoints.items() if mac not in new.endpoints),
-        put_neighbours=_news(old.neighbours, new.neighbours),
+        put_neighbours=tuple(new.neighbours.items() - old.neighbours.items()),
         drop_neighbours=tuple(address for address in old.neighbours if address not in new.neighbours),
         put_entries=tuple(new.entries - old.entries),
         drop_entries=tuple(old.entries - new.entries),
     )
-
-
-def _news(old: dict[str, str], new: dict[str, str]) -> tuple[tuple[str, str], ...]:
-    return tuple(filterfalse(old.items().__contains__, new.items()))

@@ -18,6 +18,7 @@ from pathlib import Path
 from flota.overlay import shared_code
 from flota.overlay.errors import KernelRefused
 from flota.overlay.nf_tables import MOST_CLOSING, closer
+from flota.rpc.small_files import write_all
 
 _NAME = "libnftables.so.1"
 
@@ -57,9 +58,7 @@ def _copy() -> ctypes.CDLL:
     try:
         with _file().open("rb") as original:
             content = original.read()
-            left = memoryview(content)
-            while left:
-                left = left[os.write(descriptor, left) :]
+            write_all(descriptor, content)
             library = ctypes.CDLL(f"/proc/self/fd/{descriptor}")
             shared_code.share(content, original.fileno(), descriptor, _place(library).base)
     except BaseException:

@@ -83,4 +83,4 @@ def _changed(old: Mapping[str, object], new: Mapping[str, object]) -> set[str]:
 
 
 def _addresses(peer: NetworkPeer) -> list[str]:
-    return [address.partition("/")[0] for address in peer.addresses[:]]
+    return [address.partition("/")[0] for address in peer.addresses]

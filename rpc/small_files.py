@@ -30,10 +30,11 @@ def write(path: Path | str, data: bytes) -> None:
         os.close(descriptor)
 
 
-def write_all(descriptor: int, data: bytes) -> None:
-    """Raises OSError, also where a full disk takes only a part."""
-    while data:
-        data = data[os.write(descriptor, data) :]
+def write_all(descriptor: int, data: bytes | memoryview) -> None:
+    """Write everything at the descriptor's position. Raises OSError."""
+    view = memoryview(data)
+    while view:
+        view = view[os.write(descriptor, view) :]
 
 
 def replace(path: Path | str, data: bytes) -> None:

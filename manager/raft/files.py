@@ -3,6 +3,8 @@
 import os
 from pathlib import Path
 
+from flota.rpc.small_files import write_all
+
 
 def sync_directory(path: Path) -> None:
     """Make names created, renamed or removed in `path` durable."""
@@ -28,13 +30,6 @@ def settle(path: Path) -> None:
         raise OSError(error.errno, error.strerror, str(path)) from None
     finally:
         os.close(descriptor)
-
-
-def write_all(descriptor: int, data: bytes | memoryview) -> None:
-    """Write everything at the descriptor's position. Raises OSError."""
-    view = memoryview(data)
-    while view:
-        view = view[os.write(descriptor, view) :]
 
 
 def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:

@@ -22,7 +22,7 @@ from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.container import BadContainer, Container, Log
 from flota.worker.runtime.filters import Filters
-from flota.worker.runtime.findings import Findings
+from flota.worker.runtime.image_lookups import ImageLookups
 from flota.worker.runtime.machine import Machine
 from flota.worker.runtime.monitor import Record
 from flota.worker.runtime.oci import Program
@@ -51,13 +51,13 @@ class Maker:
     filters: Filters
     described_devices: cdi.Reader
     users: UserNamespace | None = None
-    _findings: Findings = field(init=False, default_factory=Findings)
+    _lookups: ImageLookups = field(init=False, default_factory=ImageLookups)
     _turns: asyncio.Semaphore = field(init=False, default_factory=lambda: asyncio.Semaphore(AT_ONCE))
 
     async def make(self, container: Container, paths: ContainerPaths) -> Record:
         """Create a container in `paths`. Raises BadContainer, ContainerError, OSError, and does not clean up then."""
         users = self._users_of(container)
-        assemble = partial(rootfs.assemble, container, paths, self.mounter, self._findings, users)
+        assemble = partial(rootfs.assemble, container, paths, self.mounter, self._lookups, users)
         write_bundle = partial(self._write_bundle, container, paths)
         async with self._turns:
             if not container.task.spec.container.mounts and not container.image.volumes:
@@ -105,7 +105,7 @@ class Maker:
         wanted: list[HostMount],
     ) -> dict[str, Any]:
         placed = mount_config.arrange(wanted, files)
-        self._findings.check_program(container, paths.rootfs, placed)
+        self._lookups.check_program(container, paths.rootfs, placed)
         spec = container.task.spec.container
         found = devices.find(spec.devices) if not spec.privileged else devices.everything()
         users = self._users_of(container)

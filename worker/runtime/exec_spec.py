@@ -32,7 +32,10 @@ class Execution:
 
 
 def process_of(base: dict[str, Any], wanted: Execution, root: Path, available: frozenset[str]) -> dict[str, Any]:
-    """The `process` part for the runtime. `available`: the capabilities this machine can give. Raises BadContainer."""
+    """The `process` part for the runtime. `available`: the capabilities this machine can give.
+
+    Raises BadContainer, ContainerError.
+    """
     if not wanted.command or not wanted.command[0]:
         raise BadContainer("no command: say what to run in the container")
     if wanted.directory and not wanted.directory.startswith("/"):

@@ -292,4 +292,4 @@ class Mounter:
 
 
 def _escape(path: Path) -> str:
-    return str(path).replace("\\", "\\\\").replace(":", "\\:").replace(",", "\\,")
+    return re.sub(r"([\\:,])", r"\\\1", str(path))

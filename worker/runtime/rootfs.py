@@ -26,7 +26,7 @@ from flota.rpc import small_files
 from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, PlacedFile
-from flota.worker.runtime.findings import Findings
+from flota.worker.runtime.image_lookups import ImageLookups
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 
@@ -94,7 +94,7 @@ def assemble(
     container: Container,
     paths: ContainerPaths,
     mounter: mounts.Mounter,
-    findings: Findings,
+    lookups: ImageLookups,
     users: UserNamespace | None = None,
 ) -> tuple[Account, list[HostMount]]:
     """Mount the root and write the container's files. Returns the account to run as, and the mounts of the files.
@@ -112,7 +112,7 @@ def assemble(
             mounter.overlay(
                 paths.rootfs, paths.skeleton, container.layers, upper, work, again=container.again, seen=seen
             )
-            account = findings.account(container, paths.rootfs)
+            account = lookups.account(container, paths.rootfs)
             _working_directory(container, paths.rootfs, account, _owner(users))
         own = _owner(users)
         network = _network_files(container, paths.bundle, own)

@@ -105,6 +105,19 @@ async def test_the_last_of_the_tasks_that_start_does_not_wait_for_an_answer_abou
 
 
 @virtual
+async def test_last_starts_keep_the_gap_between_calls() -> None:
+    reporter, managing = Reporter(), Managing()
+    managing.takes = 0.5
+    running = asyncio.create_task(reporter.run(managing.send))
+    reporter.put("a", status(RUNNING))
+    await asyncio.sleep(0.005)
+    reporter.put("b", status(RUNNING))
+    await asyncio.sleep(5)
+    assert managing.calls == [(0.5, {"a": RUNNING}), (0.52, {"b": RUNNING})]
+    running.cancel()
+
+
+@virtual
 async def test_it_is_told_again_over_the_next_session() -> None:
     reporter, managing = Reporter(), Managing()
     managing.errors = [Unavailable("gone")]
@@ -238,16 +251,3 @@ def test_waits_grow_to_two_seconds_and_begin_anew_after_a_session() -> None:
 def test_generic_resources_that_make_no_sense(words: list[str]) -> None:
     with pytest.raises(ValueError, match="generic resource"):
         generic_resources(words)
-
-
-@virtual
-async def test_last_starts_keep_the_gap_between_calls() -> None:
-    reporter, managing = Reporter(), Managing()
-    managing.takes = 0.5
-    running = asyncio.create_task(reporter.run(managing.send))
-    reporter.put("a", status(RUNNING))
-    await asyncio.sleep(0.005)
-    reporter.put("b", status(RUNNING))
-    await asyncio.sleep(5)
-    assert managing.calls == [(0.5, {"a": RUNNING}), (0.52, {"b": RUNNING})]
-    running.cancel()

@@ -21,7 +21,7 @@ T = TypeVar("T")
 _KEPT = 256
 
 
-class Findings:
+class ImageLookups:
     """One for all containers of a node. Blocking; may be called in any thread."""
 
     def __init__(self) -> None:

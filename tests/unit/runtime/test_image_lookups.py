@@ -8,7 +8,7 @@ import pytest
 from flota.worker.runtime import mounts
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer
-from flota.worker.runtime.findings import Findings
+from flota.worker.runtime.image_lookups import ImageLookups
 from tests.unit.runtime.test_bundle import GROUP, PASSWD, container
 
 
@@ -22,14 +22,14 @@ def root(tmp_path):
 
 
 def test_only_replicas_share_an_account(root):
-    findings, web = Findings(), container(user="web")
-    assert findings.account(web, root).uid == 33
+    lookups, web = ImageLookups(), container(user="web")
+    assert lookups.account(web, root).uid == 33
     (root / "etc/passwd").write_text(PASSWD.replace("33", "44"))
-    assert findings.account(replace(web, again=True), root).uid == 44
-    assert findings.account(replace(web, layers=("other",)), root).uid == 44
-    assert findings.account(container(user="root"), root).uid == 0
-    assert 100 in findings.account(container(user="web", groups=["users"]), root).groups
-    assert findings.account(web, root).uid == 33
+    assert lookups.account(replace(web, again=True), root).uid == 44
+    assert lookups.account(replace(web, layers=("other",)), root).uid == 44
+    assert lookups.account(container(user="root"), root).uid == 0
+    assert 100 in lookups.account(container(user="web", groups=["users"]), root).groups
+    assert lookups.account(web, root).uid == 33
 
 
 @pytest.mark.parametrize(
@@ -42,20 +42,20 @@ def test_only_replicas_share_an_account(root):
     ],
 )
 def test_a_program_that_was_found_says_nothing_about_other_specs(root, good, mounted, bad):
-    findings = Findings()
-    findings.check_program(container(**good), root, mounted)
+    lookups = ImageLookups()
+    lookups.check_program(container(**good), root, mounted)
     for _ in range(2):
         with pytest.raises(BadContainer, match="is not in the image"):
-            findings.check_program(container(**bad), root, [])
+            lookups.check_program(container(**bad), root, [])
 
 
 def test_a_file_that_could_not_be_opened_is_not_taken_for_missing(root, monkeypatch):
     def refuse(*_):
         raise OSError(errno.EMFILE, "Too many open files")
 
-    findings = Findings()
+    lookups = ImageLookups()
     with monkeypatch.context() as patch:
         patch.setattr(mounts, "open_inside", refuse)
         with pytest.raises(OSError, match="Too many"):
-            findings.account(container(user="33"), root)
-    assert findings.account(container(user="33"), root).gid == 33
+            lookups.account(container(user="33"), root)
+    assert lookups.account(container(user="33"), root).gid == 33
