@@ -41,12 +41,6 @@ class Permit:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._tables: dict[str, Any] = {
-            "service": store.services,
-            "network": store.networks,
-            "secret": store.secrets,
-            "config": store.configs,
-        }
 
     def __call__(self, caller: Caller, request: Message) -> None:
         """Raises PermissionDenied."""
@@ -106,7 +100,8 @@ class Permit:
 
     def _stored(self, word: str, reference: str) -> Iterable[tuple[str, str]]:
         try:
-            found = find(self._tables[word], word, reference)
+            # Looked up for each request: the store replaces its tables whenever it loads a snapshot.
+            found = find(getattr(self._store, f"{word}s"), word, reference)
         except NotFound:
             # The call itself says so.
             return

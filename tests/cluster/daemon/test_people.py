@@ -45,3 +45,25 @@ def test_a_person_does_what_the_role_allows_through_every_manager(make_lab: Call
     m1.flota("user", "rm", "ann")
     for manager in ("m1", "m2", "m3"):
         wait_until(lambda one=manager: "user ann was removed" in ask(one, "service", "ls"), f"{manager} knows", 10)
+
+
+def test_an_operator_of_one_stack_cannot_use_or_remove_another_stacks_objects(
+    make_lab: Callable[..., Lab], tmp_path: Path
+) -> None:
+    m1 = make_lab(managers=1).nodes["m1"]
+    m1.flota("user", "create", "ann", str(tmp_path / "ann"), "--role", "operator", "--stack", "shop")
+    (tmp_path / "bank.yml").write_text(
+        "services: {web: {image: busybox, secrets: [password], deploy: {replicas: 0}}}\n"
+        "secrets: {password: {content: x}}\n"
+    )
+    m1.flota("stack", "deploy", "-d", "-c", str(tmp_path / "bank.yml"), "bank")
+    remote = ["env", f"FLOTA_CERT_PATH={tmp_path / 'ann'}", "flota", "--host", f"tcp://{m1.address}"]
+    create = ["service", "create", "-d", "--replicas=0", "--label", "com.docker.stack.namespace=shop"]
+
+    for command in (
+        [*create, "--secret", "bank_password", "busybox"],
+        [*create, "--network", "bank_default", "busybox"],
+        ["service", "rm", "bank_web"],
+    ):
+        assert "is of the stack bank" in m1.exec([*remote, *command], check=False).stderr
+    assert m1.flota("service", "ls", "--format", "{{.Name}}").split() == ["bank_web"]
