@@ -3,7 +3,6 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 PYTHON := .venv/bin/python
-ROOMS := proto specs rpc manager worker door overlay stacks templates node lab simulation gateway cli dashboard
 PROTOS := $(wildcard proto/flota/v1/*.proto)
 JOBS ?= 2
 SEEDS ?= 2000
@@ -14,14 +13,14 @@ help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
 setup: ## Debian packages, uv, virtual environment (all other targets do this first)
-	@setup/install.sh
+	@tools/setup/install.sh
 
 packaging:
-	@setup/packages.sh setup/debian-packages-build.txt
-	@setup/uv.sh
+	@tools/setup/packages.sh tools/setup/debian-packages-build.txt
+	@tools/setup/uv.sh
 
 demo: setup ## a swarm of five on this machine: deploy, scale, update, lose a worker (KEEP=1 leaves it running)
-	@$(PYTHON) -m demo $(if $(KEEP),--keep)
+	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
 
 # Clusters in real time share this machine's two cores with the tests beside them: what failed is run once more with
 # the machine to itself, and fails if it fails again. The first failure stays in the output: it is a defect to look at.
@@ -34,7 +33,7 @@ lint: setup ## ruff
 
 types: setup ## mypy --strict
 	@.venv/bin/mypy -p flota
-	@.venv/bin/mypy bench demo
+	@.venv/bin/mypy -p bench -p tools.demo
 
 bench: setup ## the same workload on flota and on a real Docker Swarm, side by side
 	@$(PYTHON) -m bench.swarm
@@ -43,13 +42,13 @@ soak: setup ## the long simulations: make soak SEEDS=20000
 	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n $(JOBS) -m soak --timeout 0
 
 deb: packaging ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/ (VERSION=1.2.0+1 names it)
-	@deb/build $(if $(VERSION),--version $(VERSION))
+	@tools/deb/build $(if $(VERSION),--version $(VERSION))
 
 repository: packaging ## a signed apt repository of the packages in build/ (URL=https://… where it will be, KEY=… of your gpg keyring)
-	@deb/repository $(if $(URL),--url '$(URL)') $(if $(KEY),--key '$(KEY)')
+	@tools/deb/repository $(if $(URL),--url '$(URL)') $(if $(KEY),--key '$(KEY)')
 
 deb-test: deb ## the package on fresh machines of Debian 12 and 13: installed, over itself, removed
-	@deb/test
+	@tools/deb/test
 
 vm-test: setup ## the package on machines with a systemd of their own: a swarm, planned reboots, upgrades (STORY=swarm: one alone)
 	@vagrant/vm-test $(if $(STORY),--story $(STORY)) --transcript build/vm-test.txt
@@ -65,7 +64,7 @@ proto: setup ## regenerate the messages of all .proto files
 	  --plugin=protoc-gen-mypy=.venv/bin/protoc-gen-mypy --plugin=protoc-gen-mypy_grpc=.venv/bin/protoc-gen-mypy_grpc \
 	  --mypy_out=quiet:proto --mypy_grpc_out=quiet:proto $(PROTOS)
 	@$(PYTHON) -m grpc_tools.protoc -I . --python_out=. --plugin=protoc-gen-mypy=.venv/bin/protoc-gen-mypy \
-	  --mypy_out=quiet:. gateway/buildkit/messages.proto
+	  --mypy_out=quiet:. flota/gateway/buildkit/messages.proto
 
 docs: setup ## the reference pages that are made from the code
 	@$(PYTHON) -m flota.cli.reference docs/reference/commands.md

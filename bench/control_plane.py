@@ -40,6 +40,8 @@ from typing import TypeAlias
 import grpc.aio
 
 from bench.dispatcher import AT_ONCE, CONNECTIONS, Worker
+from flota.base import logging
+from flota.base.own_memory import shorten_garbage_collection
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import Dispatcher
@@ -48,13 +50,11 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
-from flota.rpc import logging
-from flota.rpc.callers import Trust
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
-from flota.rpc.draining_loop import DrainingLoop
 from flota.rpc.errors import FlotaError
-from flota.rpc.identity import Identity
-from flota.rpc.own_memory import shorten_garbage_collection
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 from flota.rpc.servers import node_server
 from flota.specs.defaults import with_defaults
 from flota.v1.dispatcher_pb2 import AssignmentsMessage

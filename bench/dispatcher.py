@@ -33,19 +33,19 @@ from typing import Any
 import grpc.aio
 from prometheus_client import REGISTRY
 
+from flota.base import logging
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.manager.store.schema import StoreObject
-from flota.rpc import logging
-from flota.rpc.callers import Caller, Trust
+from flota.rpc.auth.callers import Caller, Trust
+from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply
 from flota.rpc.channels import node_channel
-from flota.rpc.draining_loop import DrainingLoop
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.rpc.forward import CALLER_KEY
-from flota.rpc.identity import Identity
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 from flota.rpc.servers import node_server
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import (

@@ -32,14 +32,14 @@ import grpc
 import grpc.aio
 
 from bench.control_plane import GAP, PER_SERVICE, Agent
+from flota.base import logging
+from flota.base.background import TaskGroup
 from flota.lab import Lab, LabNode
 from flota.manager.ca.join import request_certificate
-from flota.rpc import logging
-from flota.rpc.background import TaskGroup
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel, node_channel
-from flota.rpc.draining_loop import DrainingLoop
 from flota.rpc.errors import FlotaError
-from flota.rpc.identity import Identity
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     GetClusterRequest,

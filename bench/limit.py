@@ -21,8 +21,8 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
-from flota.overlay import namespaces, netlink
-from flota.overlay.links import ONE_QUEUE, address_on, default_route, kind, link_up, new_link, veth
+from flota.overlay.kernel import namespaces, netlink
+from flota.overlay.kernel.links import ONE_QUEUE, address_on, default_route, kind, link_up, new_link, veth
 from flota.worker.runtime import mounts
 
 RUN = Path("/run/flota")

@@ -25,7 +25,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.overlay.wireguard_keys import tunnel_address
+from flota.overlay.wireguard.keys import tunnel_address
 from flota.v1.dispatcher_pb2 import NetworkService
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Driver

@@ -42,7 +42,7 @@ def look_dns() -> set[str]:
 
 def look_nft(table: str) -> set[str]:
     """The target addresses in an nftables table of this namespace."""
-    from flota.overlay import libnftables
+    from flota.overlay.kernel import libnftables
 
     rules = libnftables.load(f"list table {table}").splitlines()
     return {address for line in rules if "dnat" in line for address in _ADDRESS.findall(line)}

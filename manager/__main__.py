@@ -14,15 +14,15 @@ from typing import Any
 import structlog
 from google.protobuf import json_format
 
+from flota.base import child
+from flota.base.background import essential, lasting, reason
+from flota.base.logging import configure
+from flota.base.own_memory import disable_core_dumps, shorten_garbage_collection
+from flota.base.unused_memory import give_back_memory
 from flota.manager.process import Manager
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
-from flota.rpc import child
-from flota.rpc.background import essential, lasting, reason
-from flota.rpc.draining_loop import DrainingLoop
 from flota.rpc.errors import FlotaError
-from flota.rpc.logging import configure
-from flota.rpc.own_memory import disable_core_dumps, shorten_garbage_collection
-from flota.rpc.unused_memory import give_back_memory
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 from flota.v1.enums import settle_enums
 from flota.v1.process_pb2 import ManagerConfig
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import structlog
 
+from flota.base.background import TaskGroup
 from flota.manager.raft.node import RaftNode
 from flota.manager.store import Store, WatchClosed
-from flota.rpc.background import TaskGroup
 from flota.v1.local_pb2 import ManagerReport, WatchManagerRequest
 from flota.v1.local_pb2_grpc import ManagerHereServicer
 

@@ -9,8 +9,8 @@ from google.protobuf.duration_pb2 import Duration
 from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, create_root
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
-from flota.rpc.tokens import JoinToken, root_digest
-from flota.rpc.unlock_keys import new_unlock_key
+from flota.rpc.auth.tokens import JoinToken, root_digest
+from flota.rpc.auth.unlock_keys import new_unlock_key
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InitRequest

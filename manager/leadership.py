@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from flota.base.background import TaskGroup, essential
 from flota.manager.orchestrator.leader import LeaderLoop
 from flota.manager.raft.interface import RaftError
 from flota.manager.raft.node import RaftNode
-from flota.rpc.background import TaskGroup, essential
 
 _log = structlog.get_logger("leader")
 _FIRST_PAUSE = 0.5

@@ -14,10 +14,11 @@ from random import SystemRandom
 import grpc.aio
 import structlog
 
-from flota.manager import swarm_metrics
-from flota.manager.acme.loop import CertificateLoop
-from flota.manager.addresses import FloatingAddresses
-from flota.manager.audit import Audit
+from flota.base.background import TaskGroup
+from flota.manager.access.audit import Audit
+from flota.manager.access.stack_limits import Permit
+from flota.manager.access.trust import ClusterTrust
+from flota.manager.access.users import Users
 from flota.manager.autolock import Autolock, ManagerHere
 from flota.manager.bootstrap import begin_anew, create_cluster, take_over
 from flota.manager.ca.join import with_port
@@ -26,11 +27,18 @@ from flota.manager.ca.service import NodeCa
 from flota.manager.clock import SystemClock
 from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
+from flota.manager.controllers.acme.loop import CertificateLoop
+from flota.manager.controllers.addresses import FloatingAddresses
+from flota.manager.controllers.features import Features
+from flota.manager.controllers.roles import RoleManager
+from flota.manager.controllers.sleeping import SleepingServices
+from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.features import Features
+from flota.manager.dispatcher.silent_nodes import SilentNodes
 from flota.manager.leadership import LeaderSupervisor
 from flota.manager.logbroker import LogBroker
-from flota.manager.metrics import StoreMetrics
+from flota.manager.metrics import docker_names as swarm_metrics
+from flota.manager.metrics.store import StoreMetrics
 from flota.manager.nodecalls import NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, VolumeCalls
 from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
@@ -38,19 +46,11 @@ from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
-from flota.manager.role_manager import RoleManager
 from flota.manager.routing import LeaderRouter
-from flota.manager.silent_nodes import SilentNodes
-from flota.manager.sleeping import SleepingServices
-from flota.manager.stack_limits import Permit
 from flota.manager.store import Store, WatchClosed
-from flota.manager.trust import ClusterTrust
-from flota.manager.unjoined_nodes import UnjoinedNodeReaper
-from flota.manager.users import Users
-from flota.rpc.background import TaskGroup
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.rpc.identity import Identity
 from flota.rpc.servers import local_server, node_server
 from flota.v1 import (
     audit_pb2_grpc,

@@ -16,11 +16,11 @@ from weakref import WeakSet
 
 import grpc.aio
 
+from flota.base.background import TaskGroup
 from flota.manager.raft.node import RaftNode
-from flota.rpc.background import TaskGroup
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, TurnedAway, Unavailable
-from flota.rpc.identity import Identity
 
 # Seconds that calls to a former leader get: at least, and at most while it is heard of.
 _GRACE = 0.5

@@ -19,7 +19,7 @@ _VXLAN_OVERHEAD = {4: 50, 6: 70}
 # 169.254.169.254.
 UPLINK_RANGE = "169.254.192.0/18"
 MAX_UPLINKS = 8192
-# The same for IPv6, and for next hops; unique local, beside the one that WireGuard's ends have (wireguard_keys.py).
+# The same for IPv6, and for next hops; unique local, beside the one that WireGuard's ends have (wireguard/keys.py).
 UPLINK_RANGE_IPV6 = "fd7a:f108::/64"
 _HOPS_IPV6 = int(ipaddress.IPv6Address("fd7a:f108:0:1::"))
 

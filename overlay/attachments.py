@@ -14,19 +14,20 @@ from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
 
-from flota.overlay import lan, namespaces, netlink
+from flota.base import small_files
+from flota.base.stored import message_bytes, parse_message
+from flota.overlay import lan
 from flota.overlay.addresses import interface, task_namespace, version_of
-from flota.overlay.announcements import announce
 from flota.overlay.dns.server import Sockets, open_sockets
 from flota.overlay.errors import BadAddress, KernelRefused, UnknownNetwork
+from flota.overlay.ingress.announcements import announce
+from flota.overlay.ingress.proxy_protocol import proxied
+from flota.overlay.kernel import namespaces, netlink
+from flota.overlay.kernel.links import address_on, default_route, link_up, prefix_route, way_back, way_back_rule
+from flota.overlay.kernel.spare_namespaces import SpareNamespaces, equip
 from flota.overlay.lan import Lan, lan_of
-from flota.overlay.links import address_on, default_route, link_up, prefix_route, way_back, way_back_rule
-from flota.overlay.proxy_protocol import proxied
-from flota.overlay.segment import Segment
-from flota.overlay.spare_namespaces import SpareNamespaces, equip
-from flota.overlay.underlay import Underlay, gateways, network_mtu, other_subnets, versions
-from flota.rpc import small_files
-from flota.rpc.stored import message_bytes, parse_message
+from flota.overlay.vxlan.segment import Segment
+from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, other_subnets, versions
 from flota.v1.mac_addresses import mac_of
 from flota.v1.network_options import keeps_apart
 from flota.v1.objects_pb2 import Network, Task

@@ -1,20 +1,21 @@
 """The desired network state of this node: the model, applied to the tasks that run here.
 
-Computed from the current model and attached tasks with network_state.py and publish.py. Changes nothing, and
+Computed from the current model and attached tasks with network_state.py and ingress/rules.py. Changes nothing, and
 never reads the kernel's state.
 """
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from flota.overlay import balance, publish
-from flota.overlay.balance import Balance
-from flota.overlay.encryption import Encryption
-from flota.overlay.forwarding import Forwarding, Viewpoint
+from flota.overlay.ingress import rules as publish
+from flota.overlay.ingress.rules import Ports, Target
+from flota.overlay.load_balancing import rules as balance
+from flota.overlay.load_balancing.rules import Balance
 from flota.overlay.model import Model
 from flota.overlay.network_state import NetworkState
-from flota.overlay.publish import Ports, Target
-from flota.overlay.underlay import Underlay, versions
+from flota.overlay.vxlan.forwarding import Forwarding, Viewpoint
+from flota.overlay.vxlan.underlay import Underlay, versions
+from flota.overlay.wireguard.encryption import Encryption
 from flota.v1.objects_pb2 import Network, Task
 
 

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from flota.overlay.errors import OverlayError
-from flota.overlay.kernel import KernelThread, NamespaceThreads
-from flota.overlay.netlink_monitor import NetlinkMonitor
-from flota.overlay.publisher import Publisher
-from flota.overlay.segments import Segments
+from flota.overlay.ingress.loader import Publisher
+from flota.overlay.kernel.netlink_monitor import NetlinkMonitor
+from flota.overlay.kernel.threads import KernelThread, NamespaceThreads
+from flota.overlay.vxlan.segments import Segments
 from flota.v1.objects_pb2 import Network
 
 log = logging.getLogger(__name__)

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from flota.overlay import namespaces
 from flota.overlay.errors import KernelRefused, NoSuchDevice
-from flota.overlay.links import kind, link_down, link_name, link_removal, new_link
-from flota.overlay.netlink import RouteSocket
+from flota.overlay.kernel import namespaces
+from flota.overlay.kernel.links import kind, link_down, link_name, link_removal, new_link
+from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.network_devices import vlan_of
 from flota.v1.network_options import (
     IPVLAN,

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
-from flota.overlay.names import NameTable
+from flota.overlay.dns.names import NameTable
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.node_addresses import is_tunnel_key, node_address
 from flota.v1.objects_pb2 import Network

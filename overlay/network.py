@@ -21,28 +21,30 @@ from pathlib import Path
 from random import Random, SystemRandom
 from typing import NamedTuple, TypeVar
 
-from flota.overlay import attachments, firewall, libnftables, namespaces, sockets
+from flota.base.background import cancel, essential, lasting
+from flota.overlay import attachments
 from flota.overlay.addresses import network_namespace, task_namespace, uplink_addresses, uplink_number, version_of
-from flota.overlay.balancer import Balancer
-from flota.overlay.checkup import View
 from flota.overlay.desired_state import DesiredState
+from flota.overlay.diagnostics.checkup import View
 from flota.overlay.dns.resolver import Resolver
 from flota.overlay.dns.server import ADDRESS, Server, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
-from flota.overlay.encryption import Encryption
 from flota.overlay.errors import NotAttached, OverlayError
-from flota.overlay.kernel import KernelThread, NamespaceThreads, open_home
+from flota.overlay.firewall import rules as firewall
+from flota.overlay.ingress.loader import Publisher, in_use
+from flota.overlay.ingress.proxies import Proxies
+from flota.overlay.kernel import libnftables, namespaces, sockets
+from flota.overlay.kernel.netlink import RouteSocket
+from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
 from flota.overlay.kernel_repair import KernelRepair
+from flota.overlay.load_balancing.loader import Balancer
 from flota.overlay.model import Model
-from flota.overlay.netlink import RouteSocket
-from flota.overlay.proxies import Proxies
-from flota.overlay.publisher import Publisher, in_use
 from flota.overlay.reconciler import Reconciler
 from flota.overlay.sandbox import Sandbox, host_sandbox, is_on_host, task_sandbox
-from flota.overlay.segments import Segments
-from flota.overlay.underlay import Underlay
-from flota.overlay.wireguard_keys import LIFE, SETTLE
-from flota.rpc.background import cancel, essential, lasting
+from flota.overlay.vxlan.segments import Segments
+from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.wireguard.encryption import Encryption
+from flota.overlay.wireguard.keys import LIFE, SETTLE
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.host_lines import name_node
 from flota.v1.objects_pb2 import Network as NetworkObject

@@ -7,9 +7,9 @@ peer or service is computed again. The model replaces a message that changes: co
 from collections import Counter
 from collections.abc import Iterable, Mapping, Set
 
-from flota.overlay import balance
-from flota.overlay.balance import Balance
-from flota.overlay.forwarding import ForwardingTable, Viewpoint
+from flota.overlay.load_balancing import rules as balance
+from flota.overlay.load_balancing.rules import Balance
+from flota.overlay.vxlan.forwarding import ForwardingTable, Viewpoint
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 
 

@@ -14,14 +14,14 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Set
 
-from flota.overlay.balancer import Balancer
 from flota.overlay.desired_state import DesiredState
-from flota.overlay.encryption import Encryption
 from flota.overlay.errors import OverlayError
-from flota.overlay.growth import QUIET, Growth
-from flota.overlay.kernel import KernelThread
-from flota.overlay.publisher import Publisher
-from flota.overlay.segments import Segments, Uplinks
+from flota.overlay.ingress.loader import Publisher
+from flota.overlay.kernel.threads import KernelThread
+from flota.overlay.load_balancing.growth import QUIET, Growth
+from flota.overlay.load_balancing.loader import Balancer
+from flota.overlay.vxlan.segments import Segments, Uplinks
+from flota.overlay.wireguard.encryption import Encryption
 
 log = logging.getLogger(__name__)
 

@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import tempfile
 import time
-import tomllib
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -24,8 +23,9 @@ BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", 
 KEPT = 6
 # The released version from which machines are upgraded.
 RELEASED = "a050446"
-# Sources of flota's package, besides the Python packages.
-PACKED = ("pyproject.toml", "uv.lock", "LICENSE", "README.md", "deb")
+# Sources of flota's package.
+PACKED = ("pyproject.toml", "uv.lock", "LICENSE", "README.md", "tools/deb",
+          "flota", "proto", "manager", "worker", "overlay", "stacks")  # fmt: skip
 
 
 class Wrong(Exception):
@@ -100,15 +100,14 @@ def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") ->
 def package(version: str = "") -> Path:
     """flota's package from these sources, made once for each state of them; `version` if not the released one."""
     digest = hashlib.sha256(version.encode())
-    rooms = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"]
-    for part in (*PACKED, *rooms.values()):
+    for part in PACKED:
         for file in sorted([*(ROOT / part).rglob("*"), ROOT / part]):
             if file.is_file() and "__pycache__" not in file.parts:
                 digest.update(str(file.relative_to(ROOT)).encode() + file.read_bytes())
     folder = CACHE / "packages" / digest.hexdigest()[:16]
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
-            run(str(ROOT / "deb/build"), "--into", scratch, *(["--version", version] if version else []))
+            run(str(ROOT / "tools/deb/build"), "--into", scratch, *(["--version", version] if version else []))
             # Concurrent runs build the same package.
             shutil.copytree(scratch, folder, dirs_exist_ok=True)
         for old in sorted(folder.parent.iterdir(), key=lambda each: each.stat().st_ctime)[:-KEPT]:

@@ -262,8 +262,8 @@ class Machines:
     def publish(self, *packages: Path) -> None:
         """Put packages into the repository."""
         # Sign with a test key, not with the release key.
-        run(str(ROOT / "deb/repository"), "--into", str(self.where / "repository"), "--url", URL, *map(str, packages),
-            env={"HOME": str(self.where)})  # fmt: skip
+        run(str(ROOT / "tools/deb/repository"), "--into", str(self.where / "repository"), "--url", URL,
+            *map(str, packages), env={"HOME": str(self.where)})  # fmt: skip
 
     def boot(self, name: str, base: Path, binds: dict[Path, str] | None = None) -> Machine:
         """Boot a machine with its own files over the base's; `binds` are mounted in it."""

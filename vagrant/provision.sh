@@ -46,8 +46,8 @@ install_packages() { # PACKAGE…
 if [ -z "$deb" ]; then
   say "making flota's package"
   install_packages python3-venv binutils
-  "$source/setup/uv.sh" >/dev/null
-  "$source/deb/build" >/dev/null
+  "$source/tools/setup/uv.sh" >/dev/null
+  "$source/tools/deb/build" >/dev/null
   deb=$(find "$source/build" -maxdepth 1 -name 'flota_*.deb')
 fi
 [ -f "$deb" ] || fail "--deb $deb: there is no such file"

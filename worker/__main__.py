@@ -13,14 +13,14 @@ from contextlib import AsyncExitStack
 
 from google.protobuf import json_format
 
+from flota.base import child
+from flota.base.background import cancel, lasting
+from flota.base.logging import configure
+from flota.base.own_memory import disable_core_dumps
+from flota.base.unused_memory import give_back_memory
 from flota.overlay import OverlayError
-from flota.rpc import child
-from flota.rpc.background import cancel, lasting
-from flota.rpc.draining_loop import DrainingLoop
 from flota.rpc.errors import FlotaError
-from flota.rpc.logging import configure
-from flota.rpc.own_memory import disable_core_dumps
-from flota.rpc.unused_memory import give_back_memory
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 from flota.v1.process_pb2 import WorkerConfig
 from flota.worker.process import Worker
 from flota.worker.runtime.machine import RuntimeUnavailable

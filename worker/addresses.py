@@ -2,7 +2,8 @@
 
 `Leases` is the rule: an address is held for LEASE after the request for it was sent, and not a moment longer unless the
 next one was granted. `AddressHolder` renews leases, and updates the kernel. It has a separate connection: the session
-notices a lost manager only after seconds, and a lease lasts only one. The managers' side is manager/addresses/.
+notices a lost manager only after seconds, and a lease lasts only one. The managers' side is
+manager/controllers/addresses/.
 """
 
 import asyncio
@@ -13,14 +14,14 @@ from contextlib import suppress
 import grpc.aio
 import structlog
 
-from flota.overlay import floating_addresses as kernel
-from flota.overlay.announcements import announce
+from flota.base.background import TaskGroup
 from flota.overlay.errors import KernelRefused
-from flota.rpc.background import TaskGroup
+from flota.overlay.ingress import floating_addresses as kernel
+from flota.overlay.ingress.announcements import announce
+from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError
-from flota.rpc.identity import Identity
 from flota.v1.dispatcher_pb2 import RenewAddressesRequest, SessionMessage
 from flota.v1.dispatcher_pb2_grpc import FloatingAddressesStub
 from flota.v1.floating_addresses import LEASE, PERIOD

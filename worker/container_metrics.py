@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from flota.rpc.exposition import WrittenFamily
+from flota.base.exposition import WrittenFamily
 from flota.v1 import ids
 from flota.v1.container_labels import container_labels
 from flota.v1.objects_pb2 import Task

@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
+from flota.base.background import cancel, essential, lasting
 from flota.door.door import Door
 from flota.overlay import Network
-from flota.rpc.background import cancel, essential, lasting
-from flota.rpc.identity import Identity
+from flota.rpc.auth.identity import Identity
 from flota.v1.network_devices import reported
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.process_pb2 import WorkerConfig

@@ -19,7 +19,7 @@ import structlog
 
 from flota.door.proxy import close as close_door
 from flota.overlay import Network
-from flota.overlay.checkup import NetworkChecks
+from flota.overlay.diagnostics.checkup import NetworkChecks
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.servers import local_server

@@ -21,8 +21,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from weakref import WeakValueDictionary
 
+from flota.base.stored import Unreadable, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.rpc.stored import Unreadable, json_text, read_json, to_dataclass
 from flota.v1.types_pb2 import Driver, Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories, volume_mounts

@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU
+from flota.rpc.auth.key_requests import create_request as create_request
+from flota.rpc.auth.tokens import key_pem
 from flota.rpc.errors import InvalidArgument
-from flota.rpc.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU
-from flota.rpc.key_requests import create_request as create_request
-from flota.rpc.tokens import key_pem
 from flota.v1.objects_pb2 import RootCa
 from flota.v1.types_pb2 import NodeRole
 
@@ -162,7 +162,7 @@ class Signer:
 
         `begin`: since when it is good, if not since an hour ago. `former` is the certificate that the node has now: the
         new one begins later, even if the clock of the manager that made that one was ahead, as a newer certificate
-        shows a manager that its store is behind (manager/trust.py).
+        shows a manager that its store is behind (manager/access/trust.py).
         """
         unit = MANAGER_OU if role == NodeRole.NODE_ROLE_MANAGER else WORKER_OU
         now = now or datetime.datetime.now(datetime.UTC)

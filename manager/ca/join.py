@@ -21,10 +21,10 @@ from OpenSSL import SSL
 
 from flota.manager.ca.certificates import create_request
 from flota.manager.ca.clocks import clock_at, clocks_differ, with_patience
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.tokens import SKEW, JoinToken, joiner_certificate, made_at, root_digest
 from flota.rpc.channels import MANAGER_NAME, join_channel, node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied, Unavailable, error_from
-from flota.rpc.identity import Identity
-from flota.rpc.tokens import SKEW, JoinToken, joiner_certificate, made_at, root_digest
 from flota.v1.ca_pb2 import IssueNodeCertificateRequest, IssueNodeCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.types_pb2 import NodeAvailability, NodeRole

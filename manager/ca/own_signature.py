@@ -2,8 +2,8 @@
 
 Other managers refuse an expired certificate, so it cannot renew there; when all managers were off, none could renew.
 But each has the root's key in its Raft directory. This gives it no new rights: what it may do depends on the other
-managers' stores (manager/trust.py), and the certificate begins no later than the one before it, so it does not count as
-newer.
+managers' stores (manager/access/trust.py), and the certificate begins no later than the one before it, so it does not
+count as newer.
 """
 
 import datetime
@@ -15,8 +15,8 @@ from flota.manager.ca.join import IssuedIdentity
 from flota.manager.ca.service import certificate_life
 from flota.manager.raft.storage import Storage
 from flota.manager.store import Store
+from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
-from flota.rpc.identity import Identity
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.raft_pb2 import Entry
 

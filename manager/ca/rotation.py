@@ -17,9 +17,9 @@ import structlog
 from flota.manager.ca.certificates import create_root, cross_sign
 from flota.manager.ca.external_root import given_root
 from flota.manager.store import Store, Transaction
-from flota.rpc import x509_facts
+from flota.rpc.auth import x509_facts
+from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.errors import InvalidArgument
-from flota.rpc.tokens import JoinToken, root_digest
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Certificate, Cluster, Node, RootCa, RootRotation
 from flota.v1.specs_pb2 import CaConfig

@@ -8,7 +8,7 @@ from cryptography import x509
 from flota.manager.ca.certificates import NODE_LIFE, Signer
 from flota.manager.clock import Clock, SystemClock, seconds, timestamp
 from flota.manager.store import Store, Transaction
-from flota.rpc.callers import current_caller
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1 import ca_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind

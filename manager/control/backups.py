@@ -5,13 +5,13 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any
 
+from flota.base.stored import release
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.store.schema import word_of
 from flota.rpc.backups import write_backup
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.staleness import why_stale
-from flota.rpc.stored import release
 from flota.v1.control_pb2 import CreateBackupMessage, CreateBackupRequest
 from flota.v1.store_pb2 import BackupHeader
 

@@ -5,7 +5,6 @@ from collections.abc import Iterable
 from ipaddress import ip_interface
 from typing import Any
 
-from flota.manager.addresses.grants import fits
 from flota.manager.bootstrap import default_spec
 from flota.manager.ca import rotation
 from flota.manager.control.base import ControlBase, check_version
@@ -13,10 +12,11 @@ from flota.manager.control.redaction import shown_cluster
 from flota.manager.control.registries import check_policy_known
 from flota.manager.control.rules import check_cluster_spec
 from flota.manager.control.signatures import check_required
+from flota.manager.controllers.addresses.grants import fits
 from flota.manager.store import Transaction
+from flota.rpc.auth.tokens import JoinToken
+from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
-from flota.rpc.tokens import JoinToken
-from flota.rpc.unlock_keys import new_unlock_key, unlock_key_text
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     GetClusterResponse,

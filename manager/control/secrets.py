@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from flota.manager.acme.facts import read
 from flota.manager.control.base import ControlBase, check_version
 from flota.manager.control.in_use import check_unused
 from flota.manager.control.lookup import find, matching
 from flota.manager.control.redaction import shown_secret
 from flota.manager.control.routes import routed_with
 from flota.manager.control.rules import check_annotations, check_file_head, check_file_spec
+from flota.manager.controllers.acme.facts import read
 from flota.manager.store import Reader, Transaction, View
 from flota.rpc.errors import AlreadyExists, InvalidArgument, NotFound
 from flota.v1 import control_pb2 as api

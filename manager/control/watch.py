@@ -27,7 +27,7 @@ _BATCH = 500
 _BATCH_BYTES = 1 << 20
 
 
-# The audit log is for admins only (manager/audit.py).
+# The audit log is for admins only (manager/access/audit.py).
 _WATCHABLE = frozenset(KINDS) - {"audit_page"}
 
 

@@ -11,7 +11,7 @@ from flota.manager.dispatcher.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
 from flota.manager.store import Store
-from flota.rpc.callers import current_caller
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
 from flota.v1 import dispatcher_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind

@@ -13,6 +13,7 @@ from random import Random
 
 import structlog
 
+from flota.base.background import TaskGroup
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
@@ -28,8 +29,7 @@ from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.status import StatusWriter, Update
 from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
-from flota.rpc.background import TaskGroup
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.image_references import ImageReference

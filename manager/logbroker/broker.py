@@ -5,7 +5,7 @@ from typing import Any
 
 from flota.manager.logbroker.term import Term
 from flota.manager.store import Store
-from flota.rpc.callers import current_caller
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable
 from flota.v1 import logs_pb2_grpc
 from flota.v1.logs_pb2 import (

@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
+from flota.base.pipe import Pipe
 from flota.manager.store import Store
-from flota.rpc.callers import current_caller
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, Internal, NotFound, PermissionDenied, Unavailable, error_of
-from flota.rpc.pipe import Pipe
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.ids import new_id
 from flota.v1.tasks_pb2 import AnswerMessage, ListenCallsRequest, NodeCall, QuestionMessage

@@ -7,10 +7,10 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, suppress
 
+from flota.base.pipe import Pipe
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store, WatchClosed
 from flota.rpc.errors import FlotaError
-from flota.rpc.pipe import Pipe
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse
 from flota.v1.types_pb2 import NodeState

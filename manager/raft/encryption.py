@@ -20,9 +20,9 @@ from pathlib import Path
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from flota.base.stored import Unreadable, existing, json_text, parse_json
 from flota.manager.raft.files import write_durably
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
-from flota.rpc.stored import Unreadable, existing, json_text, parse_json
 
 _NONCE = 12
 _SECRETS_KEPT = 2

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from flota.rpc.small_files import write_all
+from flota.base.small_files import write_all
 
 
 def sync_directory(path: Path) -> None:

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 
 import structlog
 
+from flota.base.threads import settle
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.storage import Storage
-from flota.rpc.threads import settle
 from flota.v1.raft_pb2 import Entry, HardState
 
 _log = structlog.get_logger("raft")

@@ -19,7 +19,7 @@ from flota.manager.raft.progress import ProgressState
 from flota.manager.raft.quorum import has_quorum
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.transport import RaftTransport
-from flota.rpc.callers import current_caller
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, Unavailable
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (

@@ -19,6 +19,7 @@ from typing import TypeVar
 
 import structlog
 
+from flota.base.background import TaskGroup, essential
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
@@ -43,7 +44,6 @@ from flota.manager.raft.sender import Sender
 from flota.manager.raft.snapshotter import Snapshotter
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport import RaftTransport
-from flota.rpc.background import TaskGroup, essential
 from flota.specs.rules.cluster import LONGEST_LEASE
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, Member, RaftMessage
 from flota.v1.types_pb2 import Peer

@@ -20,11 +20,11 @@ from typing import BinaryIO
 
 from cryptography.exceptions import InvalidTag
 
+from flota.base.small_files import write_all
+from flota.base.stored import newer, release
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.files import sync_directory
 from flota.manager.raft.interface import StorageCorrupt
-from flota.rpc.small_files import write_all
-from flota.rpc.stored import newer, release
 from flota.v1.raft_pb2 import LogFileHeader
 
 VERSION = 1

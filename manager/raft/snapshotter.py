@@ -15,6 +15,7 @@ from typing import TypeVar
 
 import structlog
 
+from flota.base.background import TaskGroup
 from flota.manager.raft.core import Raft
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.interface import RaftConfig, StateMachine, StorageCorrupt
@@ -23,7 +24,6 @@ from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.progress import ProgressState
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport import RaftTransport
-from flota.rpc.background import TaskGroup
 from flota.rpc.errors import FlotaError
 from flota.v1.raft_pb2 import RaftMessage, SnapshotMeta
 

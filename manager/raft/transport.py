@@ -19,8 +19,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from flota.base.background import TaskGroup
 from flota.manager.raft.transport_service import Receiver, TransportServicer
-from flota.rpc.background import TaskGroup
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
 from flota.v1.features import LEVEL
 from flota.v1.raft_pb2 import (

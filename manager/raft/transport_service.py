@@ -15,7 +15,7 @@ import grpc
 from flota.manager.raft import membership
 from flota.manager.raft.core import Raft, sender_of
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
-from flota.rpc.callers import current_caller
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (

@@ -15,6 +15,7 @@ from random import Random
 import structlog
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.base.background import TaskGroup
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
@@ -25,7 +26,6 @@ from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement,
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.rpc.background import TaskGroup
 from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction

@@ -10,8 +10,8 @@ from random import Random
 from typing import TypeVar
 
 from flota.overlay.dns import wire
+from flota.overlay.dns.names import NameTable
 from flota.overlay.model import Model
-from flota.overlay.names import NameTable
 
 T = TypeVar("T")
 

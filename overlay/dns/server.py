@@ -11,10 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from flota.base.background import cancel
 from flota.overlay.dns import wire
 from flota.overlay.dns.resolver import Resolver
 from flota.overlay.dns.upstream import HostConfiguration, Upstream
-from flota.rpc.background import cancel
 
 ADDRESS = "127.0.0.11"
 # Where it listens; asked at port 53, which balance.base_rules leads here. Above the ports programs are given.

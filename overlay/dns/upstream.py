@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from flota.base.background import cancel
 from flota.overlay.dns import wire
-from flota.rpc.background import cancel
 
 # Seconds: in all, until the next server is asked too, and until a datagram is sent again. Clients wait for five
 # (resolv.conf(5), timeout), and an answer is to come before they ask again.

@@ -26,9 +26,9 @@ from pkgutil import iter_modules
 from tempfile import TemporaryFile
 from typing import IO, Any, NoReturn
 
+from flota.base.own_memory import set_command_line
 from flota.lab import kernel
 from flota.lab.machine import environment
-from flota.rpc.own_memory import set_command_line
 
 ROOT = Path(__file__).parents[2]
 _NAMESPACES = {

@@ -1,18 +1,20 @@
 """The structure that docs/rooms.md promises: rooms import downwards only, and every list of them agrees."""
 
 import ast
-import tomllib
+import importlib
 from pathlib import Path
 
 import pytest
 
+from flota.former_names import MOVED as FORMER_NAMES
+
 ROOT = Path(__file__).resolve().parents[2]
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-FOLDERS: dict[str, str] = PROJECT["tool"]["setuptools"]["package-dir"]
+FOLDERS = {f"flota.{init.parent.name}": init.parent.resolve() for init in ROOT.glob("flota/*/__init__.py")}
 
 # What each room may import beside itself. The table in docs/rooms.md says the same to people.
 MAY_IMPORT = {
     "flota.v1": set(),
+    "flota.base": {"flota.v1"},
     "flota.rpc": {"flota.v1"},
     "flota.specs": {"flota.templates", "flota.v1"},
     "flota.stacks": {"flota.specs", "flota.v1"},
@@ -28,9 +30,12 @@ MAY_IMPORT = {
     "flota.cli": {"flota.gateway", "flota.stacks", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.dashboard": {"flota.cli", "flota.gateway", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
 }
+for room, below in MAY_IMPORT.items():
+    if room == "flota.rpc" or "flota.rpc" in below:
+        below.add("flota.base")
 
 # Names that programs of others import: each says only where its content is now.
-MOVED = {"node/lab/__init__.py", "proto/flota/v1/security_options.py", "proto/flota/v1/service_defaults.py"}
+MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "proto/flota/v1/service_defaults.py"}
 
 
 def imports_of(file: Path) -> set[str]:
@@ -51,22 +56,20 @@ def room_of(module: str) -> str:
 
 def test_every_room_is_known_in_every_list() -> None:
     assert set(FOLDERS) == set(MAY_IMPORT)
-    views = {f"flota.{link.name}": link.resolve() for link in (ROOT / ".src/flota").iterdir()}
-    assert views == {room: ROOT / folder for room, folder in FOLDERS.items()}
     table = (ROOT / "docs/rooms.md").read_text()
     for room in MAY_IMPORT:
         assert f"`{room}`" in table
 
 
-def test_the_package_list_names_every_package() -> None:
-    packages = {
-        ".".join([room, *init.parent.relative_to(ROOT / folder).parts])
-        for room, folder in FOLDERS.items()
-        for init in (ROOT / folder).rglob("__init__.py")
-        # The example is an application of its own.
-        if not init.is_relative_to(ROOT / "stacks/examples")
-    }
-    assert set(PROJECT["tool"]["setuptools"]["packages"]) == packages
+def test_former_import_names_give_the_current_modules() -> None:
+    for former, current in {**FORMER_NAMES, "manager.acme.loop": "manager.controllers.acme.loop"}.items():
+        assert importlib.import_module(f"flota.{former}") is importlib.import_module(f"flota.{current}")
+
+
+def test_flota_uses_no_former_import_names() -> None:
+    former = tuple(f"flota.{name}." for name in FORMER_NAMES)
+    used = {module for folder in FOLDERS.values() for file in folder.rglob("*.py") for module in imports_of(file)}
+    assert [module for module in used if f"{module}.".startswith(former)] == []
 
 
 @pytest.mark.parametrize("room", sorted(MAY_IMPORT))

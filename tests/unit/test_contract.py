@@ -45,7 +45,7 @@ def test_generated_modules_are_fresh(tmp_path: Path) -> None:
 
 
 def test_generated_modules_of_the_gateway_are_fresh(tmp_path: Path) -> None:
-    root, name = PROTO.parent, "gateway/buildkit/messages"
+    root, name = PROTO.parent, "flota/gateway/buildkit/messages"
     subprocess.run(
         [sys.executable, "-m", "grpc_tools.protoc", "-I", root, f"--python_out={tmp_path}", f"{root}/{name}.proto"],
         check=True,

@@ -13,8 +13,7 @@ from flota.lab.__main__ import lab
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
-ROOMS = ("cli", "dashboard", "demo", "door", "gateway", "manager", "node", "overlay", "proto", "rpc", "simulation",
-         "specs", "stacks", "templates", "tests", "bench", "deb", "setup", "vagrant", "worker")  # fmt: skip
+ROOMS = ("bench", "flota", "manager", "overlay", "proto", "stacks", "tests", "tools", "vagrant", "worker")
 SOURCES = {f"/{path.relative_to(ROOT)}" for room in ROOMS for path in (ROOT / room).rglob("*.*")}
 FENCED = re.compile(r"^```.*?\n(.*?)^```", re.DOTALL | re.MULTILINE)
 

@@ -1,5 +1,5 @@
 """Every file that flota stores: fields of another release do no harm and stay, a newer version is refused in words that
-name both releases, and nothing that is there but cannot be read is taken for absent (rpc/stored.py)."""
+name both releases, and nothing that is there but cannot be read is taken for absent (base/stored.py)."""
 
 import io
 import json
@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from flota.base.stored import Unreadable, parse_message, release
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import SegmentWriter, decode_record, encode_record, read_segment
@@ -20,7 +21,6 @@ from flota.node.paths import CannotStart
 from flota.overlay import attachments
 from flota.rpc.backups import read_backup, write_backup
 from flota.rpc.errors import InvalidArgument
-from flota.rpc.stored import Unreadable, parse_message, release
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import NodeRecord, StoredVersion

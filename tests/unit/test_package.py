@@ -65,7 +65,7 @@ def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusa
     for name, script in (("apt-get", f"echo $* >> said; [ $(wc -l < said) -gt {refusals} ] || {busy}"), ("sleep", "")):
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o755)
-    _, begin, rest = (ROOT / "deb/install.sh").read_text().partition("log=$(mktemp)")
+    _, begin, rest = (ROOT / "tools/deb/install.sh").read_text().partition("log=$(mktemp)")
     steps = f"set -eu; fail() {{ exit 1; }}; {begin}{rest.partition('flota --version')[0]}"
     path = f"{tmp_path}:{os.environ['PATH']}"
     done = subprocess.run(["sh", "-c", steps], cwd=tmp_path, env={"PATH": path}, capture_output=True, text=True)
@@ -80,5 +80,5 @@ def test_a_fresh_checkout_gets_what_the_package_is_made_with_before_it_is_made()
             ["make", "--no-print-directory", "--dry-run", target], cwd=ROOT, capture_output=True, text=True, check=True
         ).stdout
         first, uv, made = steps.splitlines()
-        assert (first, uv) == ("setup/packages.sh setup/debian-packages-build.txt", "setup/uv.sh")
-        assert made.split()[0] == f"deb/{'build' if target == 'deb' else target}"
+        assert (first, uv) == ("tools/setup/packages.sh tools/setup/debian-packages-build.txt", "tools/setup/uv.sh")
+        assert made.split()[0] == f"tools/deb/{'build' if target == 'deb' else target}"

@@ -5,10 +5,10 @@ import os
 import platform
 from collections.abc import Callable, Iterable, Mapping
 
-from flota.rpc import x509_facts
-from flota.rpc.identity import Identity
-from flota.rpc.notifier import Notifier
-from flota.rpc.stored import release
+from flota.base.notifier import Notifier
+from flota.base.stored import release
+from flota.rpc.auth import x509_facts
+from flota.rpc.auth.identity import Identity
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.objects_pb2 import EngineDescription, NodeDescription, NodeUsage, TlsInfo
 from flota.v1.process_pb2 import WorkerConfig

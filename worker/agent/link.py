@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 import grpc
 import grpc.aio
 
-from flota.rpc.background import TaskGroup
+from flota.base.background import TaskGroup
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
-from flota.rpc.identity import Identity
 from flota.worker.agent.session import Session, first_of
 
 _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)

@@ -19,7 +19,9 @@ from typing import Any, Protocol
 
 import structlog
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
+from flota.base.notifier import Notifier
+from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -30,8 +32,6 @@ from flota.rpc.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from flota.rpc.identity import Identity
-from flota.rpc.notifier import Notifier
 from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, SessionMessage
 from flota.v1.images_pb2 import GetImageHoldersResponse
 from flota.worker import metrics

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import structlog
 
-from flota.rpc.background import TaskGroup
+from flota.base.background import TaskGroup
 from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.types_pb2 import TaskState, TaskStatus

@@ -13,7 +13,7 @@ from typing import Protocol
 import grpc.aio
 import structlog
 
-from flota.rpc.background import TaskGroup
+from flota.base.background import TaskGroup
 from flota.rpc.calls import messages, reply
 from flota.rpc.errors import DeadlineExceeded, FlotaError
 from flota.v1.dispatcher_pb2 import (

@@ -18,7 +18,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.rpc.background import cancel, to_the_end
+from flota.base.background import cancel, to_the_end
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.syntax.dockerfile import LARGEST, images_in
 from flota.v1.image_references import ImageReference

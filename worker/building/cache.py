@@ -21,7 +21,7 @@ from typing import TypeVar
 
 import structlog
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.local_pb2 import GetBuildCacheResponse
 from flota.worker import private_directories

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Protocol
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.rpc.errors import FailedPrecondition
 from flota.worker.runtime.processes import ended, readable
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.objects_pb2 import Task
 from flota.v1.tasks_pb2 import (

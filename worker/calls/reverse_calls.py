@@ -18,11 +18,11 @@ from google.protobuf.descriptor_pool import Default
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from flota.rpc.background import TaskGroup, cancel
-from flota.rpc.callers import Caller, set_caller
+from flota.base.background import TaskGroup, cancel
+from flota.base.pipe import Pipe
+from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FlotaError, PermissionDenied, status_of
-from flota.rpc.pipe import Pipe
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.tasks_pb2 import AnswerMessage, ListenCallsRequest, NodeCall, QuestionMessage
 from flota.v1.tasks_pb2_grpc import NodeCallsStub

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from contextlib import AsyncExitStack
 from typing import Any, Protocol
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task

@@ -28,7 +28,7 @@ from flota.v1 import upgrades_pb2_grpc
 from flota.v1.upgrades_pb2 import BeginUpgradeRequest, CheckReleasesRequest, NodeRelease, Upgrade
 
 _log = structlog.get_logger("upgrade")
-# The Debian package has a directory for each version (deb/postinst).
+# The Debian package has a directory for each version (tools/deb/postinst).
 _PACKAGED = Path("/usr/lib/flota")
 _BY_HAND = "no Debian package installed flota there: upgrade it as it was installed, then run flota setup"
 # Debian's policy, 5.6.12.

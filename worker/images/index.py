@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
-from flota.rpc.stored import Unreadable, json_text, read_json
+from flota.base.stored import Unreadable, json_text, read_json
 from flota.worker.images.files import write_durably
 
 _VERSION = 1

@@ -17,7 +17,7 @@ from typing import ParamSpec, TypeVar
 
 import structlog
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.rpc.errors import Internal
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.catalogue import Catalogue

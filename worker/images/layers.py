@@ -22,7 +22,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.rpc.errors import Unavailable
 from flota.worker import private_directories
 from flota.worker.images.archives import FoundImage

@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from flota.rpc.background import TaskGroup, cancel, to_the_end
+from flota.base.background import TaskGroup, cancel, to_the_end
+from flota.base.notifier import Notifier
 from flota.rpc.errors import Unavailable
-from flota.rpc.notifier import Notifier
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import FoundImage, Manifest, choose, descriptor_digest, digest_of, made
 from flota.worker.images.compression import Readable

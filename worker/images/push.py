@@ -22,7 +22,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from flota.rpc.background import TaskGroup, to_the_end
+from flota.base.background import TaskGroup, to_the_end
 from flota.v1.image_references import ImageReference
 from flota.worker.images.archives import digest_of
 from flota.worker.images.index import Index, LayerRecord

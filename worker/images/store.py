@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, ParamSpec, TypeVar
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (

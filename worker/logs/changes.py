@@ -11,7 +11,7 @@ from pathlib import Path
 import structlog
 from asyncinotify import Inotify, Mask, Watch
 
-from flota.rpc.background import TaskGroup, lasting
+from flota.base.background import TaskGroup, lasting
 
 _log = structlog.get_logger("logs")
 ANY = Mask.MODIFY | Mask.CREATE | Mask.MOVED_TO | Mask.DELETE_SELF | Mask.ONLYDIR

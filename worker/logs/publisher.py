@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import grpc.aio
 import structlog
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
 from flota.v1.logs_pb2 import (
     ListenSubscriptionsRequest,
     PublishLogsMessage,

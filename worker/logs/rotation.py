@@ -18,9 +18,9 @@ from pathlib import Path
 import structlog
 from asyncinotify import Mask
 
-from flota.rpc import small_files
-from flota.rpc.background import cancel, lasting
-from flota.rpc.stored import json_text, read_json, to_dataclass
+from flota.base import small_files
+from flota.base.background import cancel, lasting
+from flota.base.stored import json_text, read_json, to_dataclass
 from flota.worker.logs import chain
 from flota.worker.logs.changes import Changes
 

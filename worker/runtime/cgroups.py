@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from flota.rpc import small_files
+from flota.base import small_files
 from flota.worker.runtime.machine import CGROUPS, Machine
 
 _MONITORS = "monitors"

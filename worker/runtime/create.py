@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from flota.rpc import small_files
-from flota.rpc.threads import Threads
+from flota.base import small_files
+from flota.base.threads import Threads
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
@@ -31,7 +31,7 @@ from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.users import Account
 from flota.worker.volumes import Volumes, copy_up
 
-# Containers created at once: enough for each step to be done in batches (rpc/threads.py).
+# Containers created at once: enough for each step to be done in batches (base/threads.py).
 AT_ONCE = 16
 _CREATE_LIMIT = 60.0
 

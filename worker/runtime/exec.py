@@ -25,8 +25,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from flota.rpc.background import cancel, to_the_end
-from flota.rpc.pipe import Pipe
+from flota.base.background import cancel, to_the_end
+from flota.base.pipe import Pipe
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError
 

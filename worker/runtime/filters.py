@@ -12,7 +12,7 @@ from collections import OrderedDict
 from pathlib import Path
 from typing import Any
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.worker.runtime import processes, seccomp
 from flota.worker.runtime.capabilities import effective
 from flota.worker.runtime.container import ContainerError

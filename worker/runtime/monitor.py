@@ -17,9 +17,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from flota.rpc import small_files
-from flota.rpc.background import to_the_end
-from flota.rpc.stored import json_text, read_json, to_dataclass
+from flota.base import small_files
+from flota.base.background import to_the_end
+from flota.base.stored import json_text, read_json, to_dataclass
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError, Exit, Log
 from flota.worker.runtime.oci import Program, error_from

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from flota.rpc.threads import Threads
+from flota.base.threads import Threads
 
 MS_RDONLY = 1
 MS_NOSUID = 2

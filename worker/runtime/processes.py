@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 
 _OUTPUT_LIMIT = 64 << 10
 _KILL_LIMIT = 5.0

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
 
-from flota.rpc import small_files
+from flota.base import small_files
 from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, PlacedFile

@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from flota.rpc.background import to_the_end
-from flota.rpc.threads import Threads
+from flota.base.background import to_the_end
+from flota.base.threads import Threads
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import Mount, ResourceRequirements

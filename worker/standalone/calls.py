@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument, NotFound
 from flota.v1 import containers_pb2 as messages
 from flota.v1.containers_pb2_grpc import ContainersServicer

@@ -19,9 +19,9 @@ from functools import partial
 import structlog
 from google.protobuf.duration_pb2 import Duration
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
+from flota.base.notifier import Notifier
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
-from flota.rpc.notifier import Notifier
 from flota.v1.containers_pb2 import PlainContainer, UpdateContainerRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, task_name

@@ -1,7 +1,7 @@
 """One index of all containers: tasks' and standalone ones."""
 
+from flota.base.notifier import Notifier
 from flota.rpc.errors import NotFound
-from flota.rpc.notifier import Notifier
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.standalone.containers import Containers

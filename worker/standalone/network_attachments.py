@@ -14,8 +14,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
+from flota.base.notifier import Notifier
 from flota.rpc.errors import Unavailable
-from flota.rpc.notifier import Notifier
 from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment, NetworkAttachmentConfig, TaskState, TaskStatus

@@ -15,8 +15,8 @@ from typing import Any
 
 import structlog
 
+from flota.base.background import cancel
 from flota.overlay import NotAttached, OverlayError
-from flota.rpc.background import cancel
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.network_options import HOST, NONE, PREDEFINED, SHARED

@@ -20,8 +20,8 @@ from typing import Any
 
 import structlog
 
+from flota.base.background import cancel
 from flota.overlay import BadAddress, OverlayError
-from flota.rpc.background import cancel
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task

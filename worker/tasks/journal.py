@@ -16,7 +16,7 @@ from pathlib import Path
 
 import structlog
 
-from flota.rpc.stored import message_bytes, parse_message
+from flota.base.stored import message_bytes, parse_message
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask, TaskRecord
 from flota.v1.types_pb2 import TaskStatus

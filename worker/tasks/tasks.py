@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import structlog
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import short_name

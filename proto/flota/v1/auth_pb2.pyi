@@ -39,7 +39,7 @@ class _CallerEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Caller.ValueTy
     CALLER_LOCAL: _Caller.ValueType  # 4
     """A process on this machine, on the daemon's unix socket (file permissions control access)."""
     CALLER_USER: _Caller.ValueType  # 5
-    """A person or a program with a certificate of its own (users.proto). No method names it: flota.rpc.rights does."""
+    """A person or a program with a certificate of its own (users.proto). No method names it: flota.rpc.auth.rights does."""
 
 class Caller(_Caller, metaclass=_CallerEnumTypeWrapper):
     """The kinds of caller the transport can prove."""
@@ -54,7 +54,7 @@ CALLER_JOINER: Caller.ValueType  # 3
 CALLER_LOCAL: Caller.ValueType  # 4
 """A process on this machine, on the daemon's unix socket (file permissions control access)."""
 CALLER_USER: Caller.ValueType  # 5
-"""A person or a program with a certificate of its own (users.proto). No method names it: flota.rpc.rights does."""
+"""A person or a program with a certificate of its own (users.proto). No method names it: flota.rpc.auth.rights does."""
 Global___Caller: _TypeAlias = Caller  # noqa: Y015
 
 class _Route:

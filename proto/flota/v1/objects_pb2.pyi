@@ -1091,7 +1091,7 @@ class Cluster(_message.Message):
     unlock_key: _builtins.bytes
     """The key a person needs to unlock a manager, when autolock is on."""
     feature_level: _builtins.int
-    """What all managers understand (manager/features.py). It only rises."""
+    """What all managers understand (manager/controllers/features.py). It only rises."""
     floating_address_terms: _builtins.int
     """Rises when a leader begins to look after them: what an earlier one still had in hand is refused then."""
     internal_root: _builtins.bytes

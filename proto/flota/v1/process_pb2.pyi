@@ -327,7 +327,7 @@ Global___NodeRecord: _TypeAlias = NodeRecord  # noqa: Y015
 @_typing.final
 class StoredVersion(_message.Message):
     """StoredVersion stands behind the fields of a message that is stored in a file, whatever its kind, once its format is of
-    another version than the first (rpc/stored.py). No message has fields of these numbers.
+    another version than the first (base/stored.py). No message has fields of these numbers.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -398,7 +398,7 @@ class RaftBatch(_message.Message):
     trouble: _builtins.str
     """Why the sender cannot write to its disk, and so neither votes nor acknowledges; empty = it can."""
     feature_level: _builtins.int
-    """Beside `sender`: what the sender's release understands (manager/features.py)."""
+    """Beside `sender`: what the sender's release understands (manager/controllers/features.py)."""
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]: ...
     @_builtins.property

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 import grpc
 import grpc.aio
 
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
-from flota.rpc.identity import Identity
 from flota.v1.control_pb2 import GetClusterRequest, RemoveNodeRequest, WatchRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2 import SessionRequest

@@ -6,8 +6,8 @@ import datetime
 from flota.manager.ca.certificates import Signer, create_request
 from flota.manager.ca.own_signature import cluster_on_disk
 from flota.node.autolock import Keys
-from flota.rpc.identity import Identity
-from flota.rpc.unlock_keys import parse_unlock_key
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.v1.local_pb2 import InfoResponse, UnlockRequest
 from flota.v1.local_pb2_grpc import LocalStub
 from flota.v1.objects_pb2 import RootCa

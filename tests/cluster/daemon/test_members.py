@@ -6,7 +6,7 @@ import grpc
 import grpc.aio
 
 from flota.node.node import NO_SWARM, NOT_MANAGER
-from flota.rpc.tokens import JoinToken
+from flota.rpc.auth.tokens import JoinToken
 from flota.v1.local_pb2 import InfoResponse
 from tests.addresses import free_address
 from tests.cluster.daemon.daemons import (

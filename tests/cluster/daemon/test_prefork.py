@@ -140,7 +140,7 @@ forks.close()
 def test_processes_that_are_forked_make_different_keys() -> None:
     script = """
 from cryptography.hazmat.primitives.asymmetric import ec
-from flota.rpc.tokens import key_pem
+from flota.rpc.auth.tokens import key_pem
 
 keys = set()
 for _ in range(3):

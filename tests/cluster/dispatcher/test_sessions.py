@@ -8,9 +8,9 @@ import grpc.aio
 import pytest
 
 from flota.manager.ca.join import request_certificate
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import FlotaError
-from flota.rpc.identity import Identity
 from flota.v1.control_pb2 import CreateServiceRequest, GetJoinTokensRequest, ListTasksRequest
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.logs_pb2 import ListenSubscriptionsRequest, LogMessage, PublishLogsMessage, SubscribeLogsRequest

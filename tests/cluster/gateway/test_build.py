@@ -20,7 +20,7 @@ from tests.cluster.waiting import wait_until
 pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.xdist_group("gateway"),
-    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (setup/install.sh)"),
+    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (tools/setup/install.sh)"),
 ]
 BUILDX = ROOT / ".cache/buildx/bin"
 DOCKERFILE = """
@@ -61,7 +61,7 @@ def project(tmp_path: Path) -> Path:
 
 def test_docker_build_and_a_service_of_it(swarm: Lab, client: Any, project: Path) -> None:
     if not DEBIAN.exists():
-        pytest.skip("Debian's docker client could not be fetched (setup/install.sh)")
+        pytest.skip("Debian's docker client could not be fetched (tools/setup/install.sh)")
     node = swarm.nodes["m1"]
     environment = {"DOCKER_BUILDKIT": "0", "DOCKER_HOST": f"unix://{node.run_directory}/flota/docker.sock"}
     arguments = ("--build-arg", "WORD=care", "--build-arg", "BASE=busybox", "--label", "a=b")
@@ -95,7 +95,7 @@ def test_clients_without_buildx_take_the_classic_builder(swarm: Lab, project: Pa
 
 @pytest.mark.skipif(
     not (BUILDX / "docker-buildx").exists(),
-    reason="buildx could not be fetched: that needs micromamba (setup/install.sh)",
+    reason="buildx could not be fetched: that needs micromamba (tools/setup/install.sh)",
 )
 def test_clients_with_buildx_need_no_setting(swarm: Lab, client: Any, project: Path) -> None:
     """Docker's newest client, with the plugin that Docker's packages install."""

@@ -22,7 +22,7 @@ from tests.cluster.waiting import wait_until
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (setup/install.sh)")
+@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
 def test_a_course_of_docker_swarm_from_end_to_end(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Each answer is the one that Docker Swarm 20.10.24 gave."""
     lab = make_lab(managers=1, workers=1, swarm=False)
@@ -305,7 +305,7 @@ def test_traefik_finds_a_services_labels_and_addresses(client: Any, swarm: Lab) 
 
 
 @together
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (setup/install.sh)")
+@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
 def test_what_shepherd_runs_is_understood(client: Any, swarm: Lab, tmp_path: Path) -> None:
     """Its script's commands, one by one; `docker manifest inspect` asks the registry by itself."""
     machines = Machines(swarm, DEBIAN, "flota/docker.sock", tmp_path)

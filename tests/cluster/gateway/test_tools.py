@@ -51,7 +51,7 @@ def host() -> Iterator[str]:
         yield f"unix://{lab.nodes['m1'].run_directory}/flota/docker.sock"
 
 
-@pytest.mark.skipif(COMPOSE is None, reason="Debian's docker-compose is not installed (setup/install.sh)")
+@pytest.mark.skipif(COMPOSE is None, reason="Debian's docker-compose is not installed (tools/setup/install.sh)")
 def test_docker_compose_runs_an_application(host: str, tmp_path: Path) -> None:
     """Version 1, which speaks by docker-py 5."""
     file = tmp_path / "docker-compose.yml"
@@ -144,7 +144,7 @@ def test_compose_takes_data_over_to_the_container_that_it_makes_anew(
     client.close()
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (setup/install.sh)")
+@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
 def test_python_on_whales_reads_all_that_it_asks_for(host: str, tmp_path: Path) -> None:
     """It checks every answer against models of its own."""
     whale = DockerClient(client_call=[str(DEBIAN)], host=host)

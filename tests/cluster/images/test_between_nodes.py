@@ -14,7 +14,7 @@ from tests.cluster.waiting import wait_until
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (setup/install.sh)"),
+    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (tools/setup/install.sh)"),
 ]
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "stacks/examples/microservices"
@@ -58,7 +58,7 @@ def test_the_example_is_built_on_one_node_and_runs_on_three(make_lab: Callable[.
 def docker(run_directory: Path, *words: str) -> str:
     """What docker's own client says."""
     if not DEBIAN.exists():
-        pytest.skip("Debian's docker client could not be fetched (setup/install.sh)")
+        pytest.skip("Debian's docker client could not be fetched (tools/setup/install.sh)")
     environment = {"DOCKER_BUILDKIT": "0", "DOCKER_HOST": f"unix://{run_directory}/flota/docker.sock"}
     done = subprocess.run(
         [DEBIAN, *words], env=os.environ | environment, capture_output=True, text=True, timeout=120, check=False

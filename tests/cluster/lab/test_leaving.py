@@ -16,8 +16,8 @@ import grpc.aio
 import pytest
 
 from flota.lab import Lab
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel, user_channel
-from flota.rpc.identity import Identity
 from flota.v1.control_pb2 import WatchRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2 import WorkerReport

@@ -13,8 +13,8 @@ from google.protobuf import json_format
 
 from flota.manager.bootstrap import first_identity
 from flota.manager.ca.join import IssuedIdentity, request_certificate
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel
-from flota.rpc.identity import Identity
 from flota.v1.control_pb2 import GetJoinTokensRequest, ListNodesRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.objects_pb2 import Node

@@ -12,7 +12,7 @@ import pytest
 
 from flota.lab import Lab
 from flota.lab.lab import LabNode
-from flota.rpc import x509_facts
+from flota.rpc.auth import x509_facts
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.local_pb2 import InfoRequest
 from tests.cluster.swarm import Swarm

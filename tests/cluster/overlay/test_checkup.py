@@ -14,7 +14,7 @@ from tests.cluster.overlay.machines import Machines, run
 LOOK = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from flota.overlay.checkup import look
+from flota.overlay.diagnostics.checkup import look
 from flota.v1.checks_pb2 import CheckedNode, NetworkReport
 with ThreadPoolExecutor() as pool:
     ways = pool.map(lambda address: look(CheckedNode(id="b", address=address), (4789, 51820)), sys.argv[1:])

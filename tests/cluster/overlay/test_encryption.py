@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.overlay.wireguard_keys import tunnel_address
+from flota.overlay.wireguard.keys import tunnel_address
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import Driver
 from tests.cluster.overlay.machines import Machines, Node, network, peer, removal, run, task, update

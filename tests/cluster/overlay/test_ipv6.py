@@ -272,9 +272,9 @@ def test_all_of_it_outlives_the_worker_and_follows_again_afterwards(cluster: Clu
 
 ADD_AND_REACH = """
 import socket, subprocess
-from flota.overlay import namespaces
-from flota.overlay.links import address_on
-from flota.overlay.netlink import RouteSocket
+from flota.overlay.kernel import namespaces
+from flota.overlay.kernel.links import address_on
+from flota.overlay.kernel.netlink import RouteSocket
 for command in ("link set lo up", "link add one type veth peer name two", "link set two up", "link set one up"):
     subprocess.run(["ip", *command.split()], check=True)
 with RouteSocket() as routes:

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.overlay import KernelRefused, libnftables, namespaces, nf_tables
+from flota.overlay import KernelRefused
+from flota.overlay.kernel import libnftables, namespaces, nf_tables
 
 THREADS = 4
 

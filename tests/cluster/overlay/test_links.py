@@ -9,8 +9,8 @@ import pytest
 from tests.cluster.overlay.machines import run
 
 SEND = """
-from flota.overlay.links import mark_rule, mark_rule_removal
-from flota.overlay.netlink import RouteSocket
+from flota.overlay.kernel.links import mark_rule, mark_rule_removal
+from flota.overlay.kernel.netlink import RouteSocket
 with RouteSocket() as routes:
     routes.send([{}(0x105, version) for version in (4, 6)])
 """
@@ -42,8 +42,8 @@ def test_a_rule_for_a_mark_that_is_put_twice_is_there_once(namespace: str) -> No
 
 MANY = """
 from flota.overlay.errors import KernelRefused
-from flota.overlay.links import address_on
-from flota.overlay.netlink import RouteSocket
+from flota.overlay.kernel.links import address_on
+from flota.overlay.kernel.netlink import RouteSocket
 with RouteSocket() as routes:
     try:
         routes.send(address_on(99 if n in {} else 1, "10.1.%d.%d/32" % divmod(n, 256), f"<{{n}}>") for n in range(1000))

@@ -3,11 +3,15 @@
 import subprocess
 import sys
 
-# In namespaces of their own: the first two tables as balance_rules.py describes them, the others as it makes them.
+# In namespaces of their own: the first two tables as messages.py describes them, the others as it makes them.
 LIST = """
 import subprocess
 from random import Random
-from flota.overlay import balance, balance_rules, libnftables, nf_tables, nft_messages
+from flota.overlay.load_balancing import rules as balance
+from flota.overlay.load_balancing import messages as balance_rules
+from flota.overlay.kernel import libnftables
+from flota.overlay.kernel import nf_tables
+from flota.overlay.kernel import nft_messages
 
 def listing() -> str:
     return subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout

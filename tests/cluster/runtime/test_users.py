@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.overlay import namespaces
+from flota.overlay.kernel import namespaces
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import user_namespace

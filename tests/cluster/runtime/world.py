@@ -14,7 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from flota.overlay import Sandbox, namespaces
+from flota.overlay import Sandbox
+from flota.overlay.kernel import namespaces
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec, TaskSpec
 from flota.v1.types_pb2 import ResourceRequirements

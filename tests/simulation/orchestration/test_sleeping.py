@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 
-from flota.manager.sleeping import SleepingServices
+from flota.manager.controllers.sleeping import SleepingServices
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState

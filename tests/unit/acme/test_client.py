@@ -13,7 +13,7 @@ import pytest
 def asked(server: str) -> str:
     """What the client says of it."""
     order = {"server": server, "server_root": "", "email": "", "account_key": "", "host": "a.example.com", "dns": False}
-    command = [sys.executable, "-P", "-m", "flota.manager.acme.client"]
+    command = [sys.executable, "-P", "-m", "flota.manager.controllers.acme.client"]
     said = subprocess.run(
         command, input=json.dumps(order) + "\n", capture_output=True, text=True, timeout=60, check=True
     )

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from flota.manager.acme import dns_command
-from flota.manager.acme.dns_command import run, variables
+from flota.manager.controllers.acme import dns_command
+from flota.manager.controllers.acme.dns_command import run, variables
 
 
 def program(folder: Path, text: str) -> str:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.acme.facts import read
+from flota.manager.controllers.acme.facts import read
 from flota.rpc.errors import InvalidArgument
 from tests.certificates import certificate_for
 

@@ -4,8 +4,8 @@ import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from flota.manager.acme.facts import read
-from flota.manager.acme.internal_ca import Authority, is_internal
+from flota.manager.controllers.acme.facts import read
+from flota.manager.controllers.acme.internal_ca import Authority, is_internal
 
 NOW = datetime.now(UTC)
 

@@ -2,8 +2,8 @@
 
 from datetime import UTC, datetime
 
-from flota.manager.acme.facts import Facts, read
-from flota.manager.acme.loop import CertificateLoop
+from flota.manager.controllers.acme.facts import Facts, read
+from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.store import LocalProposer, Store
 from flota.v1.objects_pb2 import Cluster, Service
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from flota.manager.acme.facts import Facts, read
-from flota.manager.acme.plan import Failure, Plan, hosts_of, plan
+from flota.manager.controllers.acme.facts import Facts, read
+from flota.manager.controllers.acme.plan import Failure, Plan, hosts_of, plan
 from flota.rpc.errors import InvalidArgument
 from flota.v1.objects_pb2 import Service
 from tests.certificates import certificate_for

@@ -6,7 +6,7 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from flota.manager.addresses.grants import Grants, successors
+from flota.manager.controllers.addresses.grants import Grants, successors
 from flota.v1.floating_addresses import LEASE, MARGIN, PERIOD
 from flota.v1.objects_pb2 import FloatingAddress
 from flota.worker.addresses import Leases

@@ -16,14 +16,14 @@ from typing import Any, TypeVar, cast
 import structlog
 from grpc import StatusCode
 
-from flota.manager.audit import Audit
+from flota.manager.access.audit import Audit
+from flota.manager.access.users import Users
 from flota.manager.control.servicer import Control as RealControl
 from flota.manager.logbroker.broker import LogBroker
 from flota.manager.orchestrator.leader import leader_loops
-from flota.manager.users import Users
+from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.rpc.servers import local_server
-from flota.rpc.tokens import JoinToken
 from flota.v1 import (
     audit_pb2_grpc,
     control_pb2_grpc,

@@ -2,7 +2,7 @@
 
 import json
 
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import methods
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import RemoveNodeRequest

@@ -111,7 +111,7 @@ def test_control_groups_of_old_machines(tmp_path: Path) -> None:
 
 def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
     identity, _ = first_identity()
-    from flota.rpc.identity import Identity
+    from flota.rpc.auth.identity import Identity
 
     Identity.store(tmp_path, identity.certificate_pem, identity.key_pem, identity.root_pem)
     mine = Identity(tmp_path).certificate

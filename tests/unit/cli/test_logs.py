@@ -13,7 +13,7 @@ import pytest
 from flota.cli.logs import parse_since
 from flota.manager.clock import timestamp
 from flota.manager.logbroker.broker import LogBroker
-from flota.rpc.callers import Caller, set_caller
+from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.specs.errors import BadValue
 from flota.v1.auth_pb2 import Caller as Kind

@@ -17,7 +17,7 @@ PROMTOOL = ROOT / ".cache/prometheus/promtool"
 EXAMPLE = ROOT / "stacks/examples/monitoring"
 ALERTS = Path(__file__).with_name("alerts.yml")
 needs_promtool = pytest.mark.skipif(
-    not PROMTOOL.exists(), reason="Debian's promtool could not be fetched (setup/install.sh)"
+    not PROMTOOL.exists(), reason="Debian's promtool could not be fetched (tools/setup/install.sh)"
 )
 
 

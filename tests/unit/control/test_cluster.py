@@ -5,8 +5,8 @@ from google.protobuf import text_format
 
 from flota.manager.control.rules import check_cluster_spec
 from flota.manager.raft.interface import MemberStatus
+from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, Unsupported
-from flota.rpc.tokens import JoinToken
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, UpdateClusterRequest
 from flota.v1.objects_pb2 import Cluster as ClusterObject
 from flota.v1.objects_pb2 import Node

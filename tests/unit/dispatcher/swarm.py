@@ -14,15 +14,15 @@ from google.protobuf.duration_pb2 import Duration
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import Dispatcher
+from flota.manager.dispatcher.silent_nodes import SilentNodes
 from flota.manager.logbroker import LogBroker
 from flota.manager.nodecalls import NodeCalls, TaskCalls
-from flota.manager.silent_nodes import SilentNodes
 from flota.manager.store import Store, Transaction
 from flota.manager.store.schema import StoreObject
-from flota.rpc.callers import Trust
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable, error_from
-from flota.rpc.identity import Identity
 from flota.rpc.servers import node_server
 from flota.v1.dispatcher_pb2 import (
     AssignmentChange,

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from flota.rpc.forward import CALLER_KEY

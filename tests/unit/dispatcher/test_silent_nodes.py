@@ -8,11 +8,11 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
+from flota.base.silence import Silence
 from flota.manager.dispatcher import presence
-from flota.manager.silent_nodes import SilentNodes
+from flota.manager.dispatcher.silent_nodes import SilentNodes
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import PermissionDenied
-from flota.rpc.silence import Silence
 from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
 from tests.unit.dispatcher.swarm import DOWN, MANAGER, READY, Swarm
 

@@ -18,7 +18,7 @@ from flota.gateway.remote_users import ManagerHere, Visitors
 from flota.gateway.server import application
 from flota.gateway.tls_connections import TlsConnections
 from flota.manager.ca.certificates import Signer, create_root
-from flota.rpc.key_requests import create_request
+from flota.rpc.auth.key_requests import create_request
 from flota.v1.types_pb2 import NodeRole
 
 WORKER, MANAGER = NodeRole.NODE_ROLE_WORKER, NodeRole.NODE_ROLE_MANAGER

@@ -11,12 +11,12 @@ import pytest
 
 from flota.gateway.backend import Backend
 from flota.gateway.remote_users import PersonBackend
+from flota.manager.access.users import Users
 from flota.manager.ca.certificates import Signer, create_root
-from flota.manager.users import Users
-from flota.rpc.callers import Trust
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.key_requests import create_request
 from flota.rpc.channels import node_channel
-from flota.rpc.identity import Identity
-from flota.rpc.key_requests import create_request
 from flota.rpc.servers import local_server, node_server
 from flota.v1 import containers_pb2_grpc, users_pb2_grpc
 from flota.v1.containers_pb2 import (

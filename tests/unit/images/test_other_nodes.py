@@ -14,10 +14,10 @@ import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.dispatcher.image_holders import MOST_HOLDERS, ImageHolders
-from flota.rpc.callers import Caller, set_caller
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import peer_channel
 from flota.rpc.errors import PermissionDenied, ResourceExhausted, Unavailable
-from flota.rpc.identity import Identity
 from flota.v1.auth_pb2 import CALLER_WORKER
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from flota.manager import audit
-from flota.manager.audit import Audit
-from flota.rpc.callers import LOCAL, Caller
+from flota.manager.access import audit
+from flota.manager.access.audit import Audit
+from flota.rpc.auth.callers import LOCAL, Caller
 from flota.rpc.contract import methods
 from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
 from flota.v1.auth_pb2 import Caller as Kind

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from flota.manager.access.trust import ClusterTrust
 from flota.manager.ca.certificates import Signer, create_request
 from flota.manager.ca.clocks import clock_at
 from flota.manager.ca.join import probe
 from flota.manager.store import LocalProposer, Store
-from flota.manager.trust import ClusterTrust
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.tokens import JoinToken, joiner_certificate
 from flota.rpc.errors import FailedPrecondition, PermissionDenied
-from flota.rpc.identity import Identity
 from flota.rpc.servers import node_server
-from flota.rpc.tokens import JoinToken, joiner_certificate
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import NodeRole
 from tests.addresses import free_address

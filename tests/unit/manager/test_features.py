@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.manager.features import WAY_BACK, Features, common_level
+from flota.manager.controllers.features import WAY_BACK, Features, common_level
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.store import LocalProposer, Store

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 from prometheus_client import CollectorRegistry
 
-from flota.manager import service_metrics, swarm_metrics
-from flota.manager.metrics import StoreMetrics
+from flota.manager.metrics import docker_names as swarm_metrics
+from flota.manager.metrics import services as service_metrics
+from flota.manager.metrics.store import StoreMetrics
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.v1.objects_pb2 import Node, Service, Task

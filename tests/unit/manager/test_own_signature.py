@@ -13,11 +13,11 @@ from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.store import Store
-from flota.rpc.authentication import CertificateAuthenticator
-from flota.rpc.callers import Trust
+from flota.rpc.auth.authentication import CertificateAuthenticator
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition
-from flota.rpc.identity import Identity
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.local_pb2 import InitRequest
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.manager.role_manager import RoleManager
+from flota.manager.controllers.roles import RoleManager
 from flota.manager.store import LocalProposer, Store
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeRole, NodeState

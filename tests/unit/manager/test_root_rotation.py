@@ -8,16 +8,16 @@ from contextlib import suppress
 import grpc.aio
 import pytest
 
+from flota.manager.access.trust import ClusterTrust
 from flota.manager.ca import rotation
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.ca.rotation import RootRotator
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.manager.trust import ClusterTrust
-from flota.rpc import x509_facts
-from flota.rpc.authentication import CertificateAuthenticator
-from flota.rpc.callers import Trust
+from flota.rpc.auth import x509_facts
+from flota.rpc.auth.authentication import CertificateAuthenticator
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.errors import InvalidArgument, Unauthenticated
-from flota.rpc.tokens import JoinToken, root_digest
 from flota.v1.objects_pb2 import Certificate, Cluster, Node, RootCa
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole

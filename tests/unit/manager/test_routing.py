@@ -11,14 +11,14 @@ from weakref import ref
 import grpc.aio
 import pytest
 
+from flota.base.background import cancel
 from flota.manager.ca import rotation
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.raft.node import RaftNode
 from flota.manager.routing import LeaderRouter
-from flota.rpc.background import cancel
-from flota.rpc.callers import Trust, current_caller
+from flota.rpc.auth.callers import Trust, current_caller
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel
-from flota.rpc.identity import Identity
 from flota.rpc.servers import local_server, node_server
 from flota.v1 import control_pb2, control_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from flota.v1.objects_pb2 import RootCa

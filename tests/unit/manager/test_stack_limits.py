@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from flota.manager.stack_limits import LABEL, Permit
-from flota.rpc.callers import Caller
+from flota.manager.access.stack_limits import LABEL, Permit
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import (
@@ -73,7 +73,7 @@ async def test_what_is_touched_belongs_to_the_stack() -> None:
 
 
 async def test_stacks_are_for_operators() -> None:
-    from flota.manager.users import Users
+    from flota.manager.access.users import Users
 
     cluster = Cluster()
     await cluster.begin()

@@ -4,12 +4,12 @@ import datetime
 
 import pytest
 
+from flota.manager.access.trust import ClusterTrust, begin_of
 from flota.manager.ca.certificates import LARGEST_REQUEST, Signer, create_request
 from flota.manager.ca.service import NodeCa
 from flota.manager.store import LocalProposer, Store, Transaction
-from flota.manager.trust import ClusterTrust, begin_of
-from flota.rpc.authentication import CertificateAuthenticator
-from flota.rpc.callers import Caller, set_caller
+from flota.rpc.auth.authentication import CertificateAuthenticator
+from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied, Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueNodeCertificateRequest, WithdrawNodeRequest

@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 from flota.manager.clock import timestamp
+from flota.manager.controllers.unjoined_nodes import UNJOINED_AFTER, UnjoinedNodeReaper, unjoined
 from flota.manager.raft.interface import MembershipRefused, MemberStatus
 from flota.manager.store import LocalProposer, Store
-from flota.manager.unjoined_nodes import UNJOINED_AFTER, UnjoinedNodeReaper, unjoined
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import NodeState
 from tests.simulation import virtual_time

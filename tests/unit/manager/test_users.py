@@ -3,11 +3,11 @@
 import pytest
 from cryptography import x509
 
-from flota.manager.trust import ClusterTrust
-from flota.manager.users import Users
-from flota.rpc.authentication import CertificateAuthenticator
+from flota.manager.access.trust import ClusterTrust
+from flota.manager.access.users import Users
+from flota.rpc.auth.authentication import CertificateAuthenticator
+from flota.rpc.auth.key_requests import create_request
 from flota.rpc.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
-from flota.rpc.key_requests import create_request
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.users_pb2 import CreateUserRequest, ListUsersRequest, RemoveUserRequest, UserRole
 from tests.unit.control.cluster import Cluster

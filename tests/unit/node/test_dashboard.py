@@ -11,13 +11,13 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, pkcs12
 
 from flota.cli.main import main
+from flota.manager.access.trust import ClusterTrust
+from flota.manager.access.users import Users
 from flota.manager.ca.certificates import Signer, create_request
-from flota.manager.trust import ClusterTrust
-from flota.manager.users import Users
 from flota.node.dashboard import Dashboard
 from flota.node.process import program
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel
-from flota.rpc.identity import Identity
 from flota.rpc.servers import node_server
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
 from flota.v1.types_pb2 import NodeRole

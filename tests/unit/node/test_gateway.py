@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from flota.base import socket_files
 from flota.node.gateway import Gateway
-from flota.rpc import socket_files
 
 
 @pytest.mark.parametrize("mask", [0o022, 0])

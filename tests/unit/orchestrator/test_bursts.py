@@ -23,7 +23,7 @@ from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Event, LocalProposer, Store, Transaction
 from flota.manager.store.schema import wrap
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import Unavailable
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, SessionRequest

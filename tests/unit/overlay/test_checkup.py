@@ -1,6 +1,6 @@
 """What `wg show all dump` says, as a report tells it."""
 
-from flota.overlay.checkup import tunnels_of
+from flota.overlay.diagnostics.checkup import tunnels_of
 
 
 def test_a_node_with_two_keys_is_one_tunnel() -> None:

@@ -5,8 +5,8 @@ import struct
 
 import pytest
 
-from flota.overlay import conntrack
 from flota.overlay.errors import KernelRefused
+from flota.overlay.kernel import conntrack
 
 
 def attribute(kind: int, value: bytes, nested: int = 0) -> bytes:

@@ -3,10 +3,10 @@
 import pytest
 
 from flota.overlay.desired_state import DesiredState
-from flota.overlay.encryption import Encryption
+from flota.overlay.ingress.rules import Target
 from flota.overlay.model import Model
-from flota.overlay.publish import Target
-from flota.overlay.underlay import Underlay
+from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.wireguard.encryption import Encryption
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.network_options import ENCRYPTED_OPTION
 from flota.v1.objects_pb2 import Network, Task

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.overlay.foreign_firewalls import rules_to_add, rules_to_remove
+from flota.overlay.firewall.foreign_firewalls import rules_to_add, rules_to_remove
 
 OPEN = "-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"
 CLOSED = OPEN.replace("FORWARD ACCEPT", "FORWARD DROP")

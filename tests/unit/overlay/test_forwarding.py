@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from flota.overlay import addresses
 from flota.overlay.errors import BadAddress
-from flota.overlay.forwarding import Forwarding, ForwardingTable, Viewpoint, difference
+from flota.overlay.vxlan.forwarding import Forwarding, ForwardingTable, Viewpoint, difference
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.mac_addresses import mac_of
 

@@ -1,6 +1,6 @@
 """When the rules of a network's virtual addresses are loaded while tasks come. Pure."""
 
-from flota.overlay.growth import LONGEST, QUIET, QUIET_AGAIN, Growth, may_wait
+from flota.overlay.load_balancing.growth import LONGEST, QUIET, QUIET_AGAIN, Growth, may_wait
 
 VIRTUAL = "10.0.1.2"
 

@@ -3,9 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flota.overlay import balance
-from flota.overlay.forwarding import Viewpoint
+from flota.overlay.load_balancing import rules as balance
 from flota.overlay.network_state import NetworkState
+from flota.overlay.vxlan.forwarding import Viewpoint
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import Balance
 

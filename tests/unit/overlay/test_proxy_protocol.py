@@ -1,6 +1,6 @@
 """Headers of the PROXY protocol, and who gets one."""
 
-from flota.overlay.proxy_protocol import header, leads_to, targets_of
+from flota.overlay.ingress.proxy_protocol import header, leads_to, targets_of
 from flota.v1.types_pb2 import PortConfig
 
 V1, V2 = PortConfig.PROXY_PROTOCOL_V1, PortConfig.PROXY_PROTOCOL_V2

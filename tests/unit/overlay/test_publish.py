@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flota.overlay.errors import PortTaken
-from flota.overlay.kernel import NamespaceThreads
-from flota.overlay.publish import (
+from flota.overlay.ingress.loader import Publisher
+from flota.overlay.ingress.rules import (
     Port,
     Ports,
     Target,
@@ -24,7 +24,7 @@ from flota.overlay.publish import (
     opened_datagram_ports,
     without,
 )
-from flota.overlay.publisher import Publisher
+from flota.overlay.kernel.threads import NamespaceThreads
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment, PortConfig

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from flota.overlay.proxies import Stream, relay
+from flota.overlay.ingress.proxies import Stream, relay
 
 SMALL = 4096
 

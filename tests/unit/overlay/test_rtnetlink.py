@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from flota.overlay import links, netlink, rtnetlink
+from flota.overlay.kernel import links, netlink, rtnetlink
 
 MAC = "02:42:0a:00:01:03"
 

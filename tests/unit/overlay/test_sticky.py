@@ -2,7 +2,9 @@
 
 from random import Random
 
-from flota.overlay import balance, publish, sticky
+from flota.overlay.ingress import rules as publish
+from flota.overlay.load_balancing import rules as balance
+from flota.overlay.load_balancing import sticky
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.types_pb2 import Balance, PortConfig
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.overlay.wireguard_go import cpu_mask
+from flota.overlay.wireguard.wireguard_go import cpu_mask
 
 
 @pytest.mark.parametrize(

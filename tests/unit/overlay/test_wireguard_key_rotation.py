@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from flota.overlay.wireguard_key_rotation import Rotation
-from flota.overlay.wireguard_keys import SESSION_LIFE, OwnKeys, is_known
+from flota.overlay.wireguard.key_rotation import Rotation
+from flota.overlay.wireguard.keys import SESSION_LIFE, OwnKeys, is_known
 from flota.v1.types_pb2 import TunnelKey
 
 NOW = 1_000_000.0

@@ -5,7 +5,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from hypothesis import given
 from hypothesis import strategies as some
 
-from flota.overlay import x25519
+from flota.overlay.wireguard import x25519
 
 
 def expected(private: bytes) -> bytes:

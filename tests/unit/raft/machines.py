@@ -12,9 +12,9 @@ from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
-from flota.rpc.callers import Trust
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
-from flota.rpc.identity import Identity
 from flota.rpc.servers import node_server
 from flota.v1.raft_pb2 import RaftLeaveRequest
 from flota.v1.raft_pb2_grpc import (

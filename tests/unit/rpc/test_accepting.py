@@ -6,8 +6,8 @@ import time
 import grpc.aio
 import pytest
 
-from flota.rpc import accepting
-from flota.rpc.draining_loop import DrainingLoop
+from flota.rpc.grpc_workarounds import accepting
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 
 CALLS = 200
 

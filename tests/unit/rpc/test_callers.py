@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.rpc.callers import LOCAL, Caller, host_of_peer
+from flota.rpc.auth.callers import LOCAL, Caller, host_of_peer
 from flota.rpc.errors import Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole

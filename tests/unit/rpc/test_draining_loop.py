@@ -9,8 +9,8 @@ import grpc
 import grpc.aio
 import pytest
 
-from flota.rpc import draining_loop
-from flota.rpc.draining_loop import DrainingLoop
+from flota.rpc.grpc_workarounds import draining_loop
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop
 
 
 class Queue:

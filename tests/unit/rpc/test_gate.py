@@ -14,15 +14,15 @@ import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.rpc import rates
-from flota.rpc.callers import LOCAL, Caller, Trust, current_caller
+from flota.rpc.auth.callers import LOCAL, Caller, Trust, current_caller
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.tokens import JoinToken, _join_key, join_authority, joiner_certificate, key_pem
 from flota.rpc.channels import join_channel, local_channel, node_channel, user_channel
 from flota.rpc.contract import service_paths
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable, Undecided, error_from
 from flota.rpc.forward import CALLER_KEY, ForwardedServices
-from flota.rpc.identity import Identity
 from flota.rpc.servers import local_server, node_server
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE, stale_reason
-from flota.rpc.tokens import JoinToken, _join_key, join_authority, joiner_certificate, key_pem
 from flota.v1 import ca_pb2, ca_pb2_grpc, control_pb2, control_pb2_grpc, dispatcher_pb2, dispatcher_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole

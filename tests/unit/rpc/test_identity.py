@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.rpc.identity import Identity
+from flota.rpc.auth.identity import Identity
 from flota.v1.types_pb2 import NodeRole
 
 ROOT_PEM, ROOT_KEY = create_root()

@@ -3,7 +3,7 @@ from typing import Any
 
 import grpc
 
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import methods
 from flota.rpc.open_streams import Calling, OpenStreams
 from flota.v1.auth_pb2 import Caller as Kind

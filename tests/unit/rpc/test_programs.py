@@ -7,7 +7,7 @@ import sys
 SCRIPT = """
 import asyncio
 
-from flota.rpc.draining_loop import DrainingLoop  # before gRPC, as in the daemon
+from flota.rpc.grpc_workarounds.draining_loop import DrainingLoop  # before gRPC, as in the daemon
 import grpc.aio
 
 PROGRAMS, STREAMS = 200, 6

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import ResourceExhausted
 from flota.rpc.rates import CALLS, CERTIFICATES, JOINS, Rates
 from flota.v1.auth_pb2 import Caller as Kind

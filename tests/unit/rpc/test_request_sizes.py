@@ -8,9 +8,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from flota.rpc.auth.tokens import joiner_certificate
 from flota.rpc.channels import join_channel, node_channel
 from flota.rpc.servers import node_server
-from flota.rpc.tokens import joiner_certificate
 from flota.v1 import raft_pb2, raft_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from tests.addresses import free_address
 from tests.bounded import bounded

@@ -3,10 +3,10 @@
 import pytest
 from google.protobuf import text_format
 
-from flota.rpc.callers import Caller
+from flota.rpc.auth.callers import Caller
+from flota.rpc.auth.rights import NEEDED, NEEDED_HERE, check_call, check_request
 from flota.rpc.contract import methods
 from flota.rpc.errors import PermissionDenied
-from flota.rpc.rights import NEEDED, NEEDED_HERE, check_call, check_request
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import CreateNetworkRequest, CreateServiceRequest, UpdateServiceRequest
 from flota.v1.users_pb2 import UserRole

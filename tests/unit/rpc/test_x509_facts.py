@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as some
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.rpc import x509_facts
+from flota.rpc.auth import x509_facts
 from flota.v1.types_pb2 import NodeRole
 
 KEY = ec.generate_private_key(ec.SECP256R1())

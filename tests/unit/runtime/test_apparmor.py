@@ -38,7 +38,7 @@ def test_who_has_which_profile(wanted: str, loaded: bool, has: str | None) -> No
 def rules() -> list[tuple[re.Pattern[str], int, bool]]:
     """Expression for a path, what it is about, whether that is refused."""
     if PARSER is None:
-        pytest.skip("Debian's apparmor_parser could not be fetched (setup/install.sh)")
+        pytest.skip("Debian's apparmor_parser could not be fetched (tools/setup/install.sh)")
     command = [PARSER, "--skip-kernel-load", "--skip-cache", "--config-file=/dev/null", "--dump=rule-exprs"]
     done = subprocess.run(command, input=apparmor.profile(), capture_output=True, text=True, errors="replace")
     assert done.returncode == 0, done.stderr[-2000:]

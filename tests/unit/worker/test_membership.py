@@ -11,9 +11,9 @@ import grpc.aio
 import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.rpc.callers import Trust
+from flota.rpc.auth.callers import Trust
+from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import Unsupported
-from flota.rpc.identity import Identity
 from flota.rpc.servers import node_server
 from flota.v1.dispatcher_pb2 import (
     AssignmentChange,

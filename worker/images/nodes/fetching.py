@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 import grpc.aio
 
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import peer_channel
 from flota.rpc.errors import FlotaError, ResourceExhausted, Unavailable, error_from
-from flota.rpc.identity import Identity
 from flota.v1.images_pb2 import (
     GetHeldImageRequest,
     GetHeldImageResponse,

@@ -12,9 +12,9 @@ from typing import Any
 
 import structlog
 
-from flota.rpc.callers import Trust, current_caller
+from flota.rpc.auth.callers import Trust, current_caller
+from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import PermissionDenied, ResourceExhausted
-from flota.rpc.identity import Identity
 from flota.rpc.servers import node_server
 from flota.v1 import images_pb2_grpc
 from flota.v1.image_references import ImageReference

@@ -24,7 +24,7 @@ from aiohappyeyeballs import start_connection
 from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 from flota.worker.images.registry.configuration import is_insecure
 from flota.worker.images.registry.failures import ConnectionFailed
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-from flota.rpc.background import to_the_end
+from flota.base.background import to_the_end
 
 # Seconds for which a blob without a reference is kept.
 KEPT = 86_400.0

@@ -20,7 +20,7 @@ from typing import Any
 
 import structlog
 
-from flota.rpc.background import cancel
+from flota.base.background import cancel
 from flota.worker.logs.changes import Changes
 from flota.worker.logs.shipping.destination import Destination, Source
 from flota.worker.logs.shipping.order import Order

@@ -16,10 +16,10 @@ from typing import Any, NoReturn
 import grpc.aio
 from google.protobuf import json_format
 
+from flota.base.logging import configure
+from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import NotFound, Unavailable
-from flota.rpc.identity import Identity
-from flota.rpc.logging import configure
 from flota.rpc.servers import local_server
 from flota.v1 import local_pb2_grpc
 from flota.v1.dispatcher_pb2 import EndSessionRequest, HeartbeatRequest, SessionMessage, SessionRequest

@@ -1,0 +1,57 @@
+"""A child process's status messages to the daemon, and its metrics (proto/flota/v1/process.proto)."""
+
+import asyncio
+import sys
+from contextlib import AsyncExitStack, suppress
+
+import structlog
+
+from flota.base.background import Watch
+from flota.base.exposition import Exposition, listen
+from flota.base.port_holders import holder
+
+_log = structlog.get_logger("process")
+
+
+def ready() -> None:
+    """Tell the daemon that this process is able to serve."""
+    _write("ready")
+
+
+def failed(reason: str) -> int:
+    """Tell the daemon why it is not; gives the exit status."""
+    _write(f"failed {' '.join(reason.split())}")
+    return 1
+
+
+def watch(stopping: asyncio.Event) -> Watch:
+    """When an essential task fails, have this process report the reason to the daemon and stop."""
+
+    def end(why: str) -> None:
+        failed(why)
+        stopping.set()
+
+    return Watch(end)
+
+
+def serve_metrics(address: str, stack: AsyncExitStack) -> None:
+    """Serve /metrics on host:port (empty = not at all) until `stack` closes.
+
+    A process without metrics is better than none, so a port that is taken is only logged.
+    """
+    if not address:
+        return
+    host, _, port = address.rpartition(":")
+    try:
+        listener = listen(host.strip("[]") or "0.0.0.0", int(port))
+    except OSError as error:
+        _log.warning("no metrics", address=address, reason=error.strerror or str(error), taken_by=holder(int(port)))
+        return
+    stack.callback(Exposition(listener).close)
+
+
+def _write(line: str) -> None:
+    # Fails if the daemon is gone, which EOF on our standard input reports as well.
+    with suppress(OSError):
+        sys.stdout.write(f"{line}\n")
+        sys.stdout.flush()

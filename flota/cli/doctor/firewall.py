@@ -1,0 +1,146 @@
+"""Checks whether the machine's firewalls block traffic of networks or of other nodes. One line per problem.
+
+While flota runs, it adds its own rules to iptables, ufw and firewalld (overlay/firewall/foreign_firewalls.py). It
+leaves hand-written nftables rules alone, and the administrator decides which ports other nodes may use.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.cli.doctor.machine import Machine
+
+_AREA = "firewall"
+_HARM = "published ports do not answer, tasks do not reach the world"
+_OUR_CHAIN = "FLOTA-FORWARD"
+_ENDS = {"drop", "reject"}
+# Tables managed by other programs, which have better commands than nft.
+_MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "firewalld"), ("ip6", "firewalld")}
+
+
+def firewall(machine: Machine) -> Iterator[Finding]:
+    """All of them."""
+    found = [*_forwarding(machine), *_by_hand(machine), *_ufw(machine), *_firewalld(machine)]
+    yield from found or [ok(_AREA, "no rules block networks or other nodes")]
+
+
+def _forwarding(machine: Machine) -> Iterator[Finding]:
+    """iptables' FORWARD, in both kinds of tables, of both IP versions."""
+    for program in ("iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy"):
+        if program.endswith("legacy") and "filter" not in machine.read(
+            f"/proc/net/{program.removesuffix('tables-legacy')}_tables_names"
+        ):
+            # Listing would create the table.
+            continue
+        status, listing = machine.run([program, "-S"])
+        if status or "-P FORWARD DROP" not in listing.splitlines():
+            continue
+        by = "ufw" if "-before-forward" in listing else "Docker" if "DOCKER" in listing else program
+        if f"-A FORWARD -j {_OUR_CHAIN}" in listing.splitlines() or re.search(r"^-A FORWARD -o fl-\+", listing, re.M):
+            yield ok(_AREA, f"{by} drops forwarded packets ({program}), but for flota's networks")
+        elif machine.in_swarm:
+            yield failure(
+                _AREA,
+                f"{by} drops forwarded packets ({program}): {_HARM}",
+                f"{program} -I FORWARD -i fl-+ -j ACCEPT; {program} -I FORWARD -o fl-+ -j ACCEPT",
+            )
+
+
+def _by_hand(machine: Machine) -> Iterator[Finding]:
+    """Chains of nftables that drop forwarded packets and do not mention flota's interfaces."""
+    status, listing = machine.run(["nft", "-j", "list", "ruleset"])
+    items: list[dict[str, Any]] = []
+    if not status:
+        with suppress(ValueError):
+            items = json.loads(listing).get("nftables", [])
+    for chain in (item["chain"] for item in items if "chain" in item):
+        place = chain["family"], chain["table"]
+        if chain.get("hook") != "forward" or place in _MANAGED or chain["table"].startswith("flota"):
+            continue
+        rules = [
+            item["rule"]["expr"]
+            for item in items
+            if "rule" in item
+            and (item["rule"]["family"], item["rule"]["table"], item["rule"]["chain"]) == (*place, chain["name"])
+        ]
+        # A final unconditional drop or reject works like a drop policy.
+        last = {key for part in rules[-1] for key in part} if rules else set()
+        drops = chain.get("policy") == "drop" or bool(last & _ENDS and last <= _ENDS | {"counter", "log"})
+        if drops and '"fl-' not in json.dumps(rules):
+            where = f"{chain['family']} {chain['table']} {chain['name']}"
+            yield failure(
+                _AREA,
+                f"chain {where} drops forwarded packets: {_HARM}",
+                f'nft \'insert rule {where} iifname "fl-*" accept; insert rule {where} oifname "fl-*" accept\' '
+                "(and the same in /etc/nftables.conf)",
+            )
+
+
+def _ufw(machine: Machine) -> Iterator[Finding]:
+    """Ports that ufw blocks for other nodes."""
+    status, listing = machine.run(["iptables", "-S"])
+    if status or "-N ufw-user-input" not in listing or "-P INPUT ACCEPT" in listing:
+        return
+    allowed = re.findall(r"^-A ufw-user-input (.*)-j ACCEPT$", listing, re.MULTILINE)
+    for port, protocol, needs in _needed(machine):
+        if not any(_lets_in(rule, port, protocol) for rule in allowed):
+            told = f"ufw keeps other nodes from {port}/{protocol}, for {needs}"
+            yield warning(_AREA, told, f"ufw allow {port}/{protocol}")
+
+
+def _lets_in(rule: str, port: int, protocol: str) -> bool:
+    """Whether an iptables rule accepts a port from any source."""
+    kind, ports = re.search(r"-p (\w+)", rule), re.search(r"--dports? (\S+)", rule)
+    ranges = [one.partition(":") for one in ports[1].split(",")] if ports else []
+    return (kind is None or kind[1] == protocol) and (
+        not ranges or any(int(first) <= port <= int(last or first) for first, _, last in ranges)
+    )
+
+
+def _firewalld(machine: Machine) -> Iterator[Finding]:
+    """The same for firewalld, in the zone of the interface to other nodes."""
+    if machine.run(["firewall-cmd", "--state"])[0]:
+        return
+    interface = _record(machine).get("advertiseInterface", "")
+    status, zone = machine.run(["firewall-cmd", f"--get-zone-of-interface={interface}"])
+    if not interface or status:
+        _, zone = machine.run(["firewall-cmd", "--get-default-zone"])
+    if zone.strip() == "trusted":
+        return
+    place = f"--zone={zone.strip()}"
+    for port, protocol, needs in _needed(machine):
+        if machine.run(["firewall-cmd", place, f"--query-port={port}/{protocol}"])[0]:
+            opening = f"{place} --add-port={port}/{protocol}"
+            yield warning(
+                _AREA,
+                f"firewalld keeps other nodes from {port}/{protocol}, for {needs}",
+                f"firewall-cmd {opening} && firewall-cmd --permanent {opening}",
+            )
+
+
+def _needed(machine: Machine) -> Iterator[tuple[int, str, str]]:
+    """Port, protocol and purpose of the ports that other nodes use. The node's record has the ports of a swarm with
+    non-default ones. Workers need no ports for managers.
+    """
+    record = _record(machine)
+    listens = str(record.get("listenAddress", "")).rpartition(":")[2]
+    if not machine.in_swarm or (machine.state / "raft").exists():
+        yield int(listens or 2377), "tcp", "managers"
+    yield 7946, "tcp", "images from other nodes"
+    yield int(record.get("dataPathPort", 4789)), "udp", "networks"
+    for port in (51820, 51821):
+        yield port, "udp", "encrypted networks"
+
+
+def _record(machine: Machine) -> dict[str, Any]:
+    """The daemon's record of its node; empty outside a swarm."""
+    with suppress(OSError, ValueError):
+        record = json.loads((machine.state / "node.json").read_text())
+        if isinstance(record, dict):
+            return record
+    return {}

@@ -1,0 +1,221 @@
+"""Checks of the node and its swarm, with data from the daemon and, on managers, from the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from flota.cli.doctor.finding import Finding, failure, ok, warning
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+    from flota.v1.local_pb2 import InfoResponse
+    from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+
+_REACH_SECONDS = 3.0
+_SKEW_SECONDS = 2.0
+OPEN_METRICS = "flota daemon --metrics-host ADDRESS"
+# Certificates are renewed between 50 % and 80 % of their lifetime: beyond that, renewal has failed.
+_LATE = 0.9
+
+
+def only_here(address: str) -> bool:
+    """Whether host:port is reachable only from this machine."""
+    return address.startswith(("127.", "[::1]:", "localhost:"))
+
+
+def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
+    """The daemon, and this node's place in the swarm."""
+    from flota.v1.local_pb2 import InfoResponse
+
+    if info.version != client_version:
+        yield warning(
+            "daemon",
+            f"it is version {info.version}, this command {client_version}",
+            "restart it: systemctl restart flota",
+        )
+    else:
+        yield ok("daemon", f"version {info.version}, {info.runtime} {info.runtime_version}".rstrip())
+    if info.metrics_addresses and all(only_here(address) for address in info.metrics_addresses):
+        yield ok("metrics", f"for this machine only; for Prometheus elsewhere: {OPEN_METRICS}")
+    match info.state:
+        case InfoResponse.STATE_ACTIVE if info.error:
+            yield failure("swarm", info.error, "flota service logs and journalctl -u flota say more")
+        case InfoResponse.STATE_ACTIVE:
+            yield ok("swarm", f"in a swarm, as node {info.node_id}")
+        case InfoResponse.STATE_INACTIVE:
+            yield ok("swarm", "this node is in no swarm (flota swarm init, flota swarm join)")
+        case InfoResponse.STATE_LOCKED:
+            yield failure("swarm", "this manager is locked", "flota swarm unlock")
+        case _:
+            yield failure("swarm", info.error or "joining or connecting", "journalctl -u flota says more")
+
+
+def certificate(directory: Path, now: datetime.datetime) -> Iterator[Finding]:
+    """This node's certificate is renewed in time."""
+    from flota.rpc.auth.identity import Identity
+
+    try:
+        mine = Identity(directory)
+        begun, end = mine.certificate.not_valid_before_utc, mine.certificate.not_valid_after_utc
+    except (OSError, ValueError):
+        return
+    share = (now - begun) / (end - begun)
+    told = f"valid until {end:%Y-%m-%d %H:%M} UTC"
+    if share >= 1:
+        # Do not advise a manager to leave: if it is the last one, the swarm is lost.
+        cure = "restart flota: a manager signs another one" if mine.is_manager else "flota swarm leave, then join anew"
+        yield failure("certificate", f"it was {told}", f"{cure}; is the clock right?")
+    elif share < 0:
+        yield failure("certificate", f"valid from {begun:%Y-%m-%d %H:%M} UTC only", "set the clock")
+    elif share > _LATE:
+        yield warning("certificate", f"{told} and not renewed", "does this node reach a manager? Is there a leader?")
+    else:
+        yield ok("certificate", told)
+
+
+async def managers_reached(addresses: Iterable[str]) -> list[Finding]:
+    """Every manager can be reached from here."""
+    listed = sorted(set(addresses))
+
+    async def reach(address: str) -> Finding | None:
+        host, _, port = address.rpartition(":")
+        try:
+            async with asyncio.timeout(_REACH_SECONDS):
+                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+        except (OSError, TimeoutError, ValueError) as error:
+            why = getattr(error, "strerror", None) or "no answer"
+            return failure(
+                "managers", f"{address} cannot be reached: {why}", "does it run? Is 2377/tcp open between you?"
+            )
+        writer.close()
+        with suppress(OSError):
+            await writer.wait_closed()
+        return None
+
+    found = [each for each in await asyncio.gather(*map(reach, listed)) if each is not None]
+    return found or ([ok("managers", f"reached: {', '.join(listed)}")] if listed else [])
+
+
+async def cluster(session: Session) -> list[Finding]:
+    """Checks with data that only managers have. Raises gRPC's error when there is no leader."""
+    from flota.specs.constraints import node_fits
+    from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest, ListServicesRequest, ListTasksRequest
+
+    stored = (await session.control.GetCluster(GetClusterRequest())).cluster
+    nodes = list((await session.control.ListNodes(ListNodesRequest())).nodes)
+    tasks = list((await session.control.ListTasks(ListTasksRequest())).tasks)
+    services = (await session.control.ListServices(ListServicesRequest())).services
+    names = {each.id: each.description.hostname or each.id for each in nodes}
+    return [
+        *nodes_found(nodes),
+        *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
+        *silent_ports(nodes, tasks),
+        *floating_addresses(stored, nodes),
+        *clocks(tasks, names),
+    ]
+
+
+def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
+    """Nodes that are down, and how many managers may fail."""
+    from flota.v1.objects_pb2 import ManagerStatus
+    from flota.v1.types_pb2 import NodeRole, NodeState
+
+    reachable = ManagerStatus.REACHABILITY_REACHABLE
+    down = [each.description.hostname or each.id for each in nodes if each.status.state != NodeState.NODE_STATE_READY]
+    if down:
+        yield warning("nodes", f"not ready: {', '.join(sorted(down))}", "flota node inspect NODE says since when")
+    else:
+        yield ok("nodes", f"{len(nodes)} ready")
+    managers = [each for each in nodes if each.role == NodeRole.NODE_ROLE_MANAGER]
+    for each in managers:
+        if trouble := each.manager_status.trouble:
+            name = each.description.hostname or each.id
+            yield failure("managers", f"{name} takes no part, its disk refuses: {trouble}", "free or replace that disk")
+    reached = sum(1 for each in managers if each.manager_status.reachability == reachable)
+    spare = reached - (len(managers) // 2 + 1)
+    told = f"{reached} of {len(managers)} managers reachable"
+    if spare <= 0 and len(managers) > 1:
+        yield failure("managers", f"{told}: no other may fail", "bring one back, or promote another node")
+    elif len(managers) > 1 and len(managers) % 2 == 0:
+        yield warning("managers", f"{told}; an even number is no safer than one less", "promote or demote one")
+    elif len(managers) == 1:
+        yield warning(
+            "managers", "only one: if it fails, the swarm cannot be changed", "flota node promote two more nodes"
+        )
+    else:
+        yield ok("managers", f"{told}; {spare} may fail")
+
+
+def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[Finding]:
+    """Nodes of the front door that do not serve the services' routes, if there are routes."""
+    from flota.v1.types_pb2 import NodeState
+
+    services = list(services)
+    routes = sum(len(each.spec.routes) for each in services)
+    if not routes:
+        return
+    nodes = list(nodes)
+    if not nodes:
+        yield failure("front door", "no node fulfils its constraints", "flota swarm update --front-door-constraint …")
+        return
+    up = [each for each in nodes if each.status.state == NodeState.NODE_STATE_READY]
+    silent = [each for each in up if each.description.door_trouble]
+    for each in silent:
+        trouble, _, cure = each.description.door_trouble.partition(": ")
+        name = each.description.hostname or each.id
+        yield failure("front door", f"{name} answers no routes: {trouble}", cure or "journalctl -u flota says more")
+    troubles = {each for service in services for each in service.certificate_troubles.items()}
+    for host, why in sorted(troubles):
+        yield warning("front door", f"no certificate for {host}: {why}", "retried after 5 minutes, then less often")
+    if not silent:
+        yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
+
+
+def silent_ports(nodes: Iterable[Node], tasks: Iterable[Task]) -> Iterator[Finding]:
+    """Tasks that do not listen on the port of their route."""
+    from flota.cli.output.tasks import display_name, nothing_listens
+
+    silent = {id: port for node in nodes for id, port in node.description.silent_ports.items()}
+    for task in tasks:
+        if task.id in silent:
+            said, _, cure = nothing_listens(silent[task.id]).partition(": ")
+            yield warning("front door", f"{display_name(task)}: {said}", cure)
+
+
+def floating_addresses(cluster: Cluster, nodes: Iterable[Node]) -> Iterator[Finding]:
+    """Floating addresses that no node holds."""
+    from flota.v1.types_pb2 import NodeState
+
+    ready = {each.id for each in nodes if each.status.state == NodeState.NODE_STATE_READY}
+    held = {each.address for each in cluster.floating_addresses if each.node_id in ready}
+    wanted = list(cluster.spec.floating_addresses)
+    for address in wanted:
+        if address not in held:
+            cure = "one must be ready, not drained, and have an interface in that subnet"
+            yield failure("floating addresses", f"no node can hold {address}", cure)
+    if wanted and held.issuperset(wanted):
+        yield ok("floating addresses", f"{len(wanted)} held")
+
+
+def clocks(tasks: Iterable[Task], names: Mapping[str, str]) -> Iterator[Finding]:
+    """Clock skew between a node and the leader: a task's status has the node's time, its entry in the store the
+    leader's.
+
+    The entry is written after the status, so the smallest difference over all of a node's tasks is the best estimate of
+    the skew; a negative one means that the node's clock is ahead.
+    """
+    smallest: dict[str, float] = {}
+    for task in tasks:
+        if task.node_id and task.status.timestamp.seconds:
+            difference = (task.meta.updated_at.ToNanoseconds() - task.status.timestamp.ToNanoseconds()) / 1e9
+            smallest[task.node_id] = min(difference, smallest.get(task.node_id, difference))
+    ahead = {names.get(node, node): -value for node, value in smallest.items() if value < -_SKEW_SECONDS}
+    for name, seconds in sorted(ahead.items()):
+        yield warning(
+            "clock", f"node {name} is {seconds:.0f} s ahead of the leader", "synchronize the clocks: chrony, NTP"
+        )

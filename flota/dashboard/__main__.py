@@ -1,0 +1,69 @@
+"""`python -m flota.dashboard`: started by a manager's daemon (`swarm update --dashboard`), ends with its stdin."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import grpc.aio
+
+from flota.base import child
+from flota.base.logging import configure
+from flota.cli.failures import CommandFailed
+from flota.cli.session import Session
+from flota.dashboard.serving import serve_people
+from flota.rpc.auth.identity import Identity
+
+# Seconds between checks for a replaced identity.
+_LOOK_SECONDS = 30.0
+
+
+async def _until_input_ends(identity: Identity) -> None:
+    """Also return when this manager's identity was replaced.
+
+    The daemon then restarts this process with the new identity and its root CA.
+    """
+    child.ready()
+    lines = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
+    while True:
+        with suppress(TimeoutError):
+            if not await asyncio.wait_for(lines.read(1 << 16), _LOOK_SECONDS):
+                return
+        if identity.reload():
+            return
+
+
+async def _serve(daemon: str, listen: str, tls: Path, identity: Path) -> int:
+    session = Session(daemon)
+    try:
+        own = Identity(identity)
+        await serve_people(session, listen, tls, own, lambda: _until_input_ends(own))
+    except (CommandFailed, OSError, grpc.aio.AioRpcError) as failure:
+        return child.failed(str(failure))
+    finally:
+        await session.close()
+    return 0
+
+
+def main() -> int:
+    """Serve until standard input ends; returns the exit status."""
+    parser = argparse.ArgumentParser(prog="flota.dashboard", allow_abbrev=False)
+    parser.add_argument("--daemon", required=True, help="unix:///path of the daemon's socket")
+    parser.add_argument("--listen", required=True, help="HOST:PORT")
+    parser.add_argument("--tls", required=True, type=Path, help="directory of the server's cert.pem and key.pem")
+    parser.add_argument("--identity", required=True, type=Path, help="directory of the manager's identity")
+    given = parser.parse_args()
+    # Ignore ^C in the daemon's terminal: the daemon handles it and stops this process.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    configure("dashboard", os.uname().nodename)
+    return asyncio.run(_serve(given.daemon, given.listen, given.tls, given.identity))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,277 @@
+"""The dashboard's copy of the cluster: its objects, from one Watch stream, and their age.
+
+A broken stream is reopened. Until then the last known state is shown, with its time; a dashboard that starts without a
+quorum reads the (possibly old) state of the manager that it is connected to. Nothing here changes the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from flota.base.background import TaskGroup, lasting
+from flota.cli.session import failure_of
+from flota.rpc.staleness import stale_reason
+from flota.v1.control_pb2 import (
+    EventsRequest,
+    ListConfigsRequest,
+    ListNetworksRequest,
+    ListNodesRequest,
+    ListSecretsRequest,
+    ListServicesRequest,
+    ListTasksRequest,
+    WatchMessage,
+    WatchRequest,
+)
+from flota.v1.objects_pb2 import Cluster, Config, ManagerStatus, Network, Node, Secret, Service, Task
+from flota.v1.store_pb2 import StoreAction, SwarmEvent
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
+# Seconds between requests for data that the stream does not have: the leader, reachable managers, resource usage of
+# nodes.
+_LOOK_SECONDS = 1.0
+# From this many nodes on, the requests are less frequent.
+_MANY_NODES = 100
+_RETRY_SECONDS = 0.3
+_CALL_SECONDS = 10.0
+_MOST_EVENTS = 200
+
+
+class Tables:
+    """The cluster's objects by id, and tasks by what they belong to."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[str, Node] = {}
+        self.services: dict[str, Service] = {}
+        self.tasks: dict[str, Task] = {}
+        self.networks: dict[str, Network] = {}
+        self.secrets: dict[str, Secret] = {}
+        self.configs: dict[str, Config] = {}
+        self.clusters: dict[str, Cluster] = {}
+        self.of_service: defaultdict[str, dict[str, Task]] = defaultdict(dict)
+        self.on_node: defaultdict[str, dict[str, Task]] = defaultdict(dict)
+        # Version numbers of services and nodes, which rise with every change of them or their tasks: for caching
+        # results.
+        self.moved: defaultdict[str, int] = defaultdict(int)
+
+    def put(self, kind: str, thing: Any) -> None:
+        """Add or replace an object."""
+        if kind == "config":
+            # Contents are read only when a page shows them.
+            thing.spec.ClearField("data")
+        if kind == "task":
+            self._forget(self.tasks.get(thing.id))
+            self.of_service[thing.service_id][thing.id] = thing
+            self.on_node[thing.node_id][thing.id] = thing
+            self._moved(thing)
+        else:
+            self.moved[thing.id] += 1
+        getattr(self, f"{kind}s")[thing.id] = thing
+
+    def drop(self, kind: str, thing: Any) -> None:
+        """Remove an object."""
+        if kind == "task":
+            self._forget(self.tasks.get(thing.id))
+            self._moved(thing)
+        else:
+            self.moved.pop(thing.id, None)
+        getattr(self, f"{kind}s").pop(thing.id, None)
+
+    def _forget(self, task: Task | None) -> None:
+        if task is None:
+            return
+        for index, key in ((self.of_service, task.service_id), (self.on_node, task.node_id)):
+            index[key].pop(task.id, None)
+            if not index[key]:
+                del index[key]
+        self._moved(task)
+
+    def _moved(self, task: Task) -> None:
+        for key, there in ((task.service_id, self.services), (task.node_id, self.nodes)):
+            if key in there:
+                self.moved[key] += 1
+
+
+class Watched:
+    """Follows the cluster (`run`); pages read `tables` and wait for `changes`."""
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self.tables = Tables()
+        self.events: list[SwarmEvent] = []
+        # Why the shown state may be old; empty while it is current.
+        self.trouble = "not heard of the cluster yet"
+        # Time of the last message from the cluster (seconds since 1970).
+        self.heard = 0.0
+        self.version = 0
+        self._waiting: set[asyncio.Event] = set()
+        self._streaming = False
+
+    # --- for pages ------------------------------------------------------------------------------------------------
+
+    @property
+    def known(self) -> bool:
+        """Whether any state has been read."""
+        return bool(self.tables.nodes)
+
+    def missing(self) -> list[str]:
+        """Names of managers that cannot be reached."""
+        return sorted(
+            node.description.hostname or node.id
+            for node in self.tables.nodes.values()
+            if node.HasField("manager_status")
+            and node.manager_status.reachability == ManagerStatus.REACHABILITY_UNREACHABLE
+        )
+
+    async def changes(self, quiet: float) -> AsyncIterator[None]:
+        """Yield at once, then whenever something has changed since; also after `quiet` seconds without any change.
+
+        Slow readers skip intermediate states, but always get the newest.
+        """
+        changed = asyncio.Event()
+        self._waiting.add(changed)
+        try:
+            while True:
+                changed.clear()
+                yield
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(changed.wait(), quiet)
+        finally:
+            self._waiting.discard(changed)
+
+    def touch(self) -> None:
+        """Wake up the pages: shown data has changed."""
+        self.version += 1
+        for event in self._waiting:
+            event.set()
+
+    # --- following ------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow until cancelled."""
+        async with TaskGroup() as group:
+            for each in (self._watch, self._look, self._listen):
+                group.create_task(lasting(functools.partial(self._again, each), f"dashboard: {each.__name__}"))
+
+    async def _again(self, once: Callable[[], Any]) -> None:
+        while True:
+            try:
+                await once()
+            except grpc.aio.AioRpcError as error:
+                if once == self._watch:
+                    await self._lost(error)
+            await asyncio.sleep(_RETRY_SECONDS)
+
+    async def _watch(self) -> None:
+        """Read one stream: first all objects, then changes."""
+        selectors = [WatchRequest.Selector(kind=kind) for kind in KINDS]
+        request = WatchRequest(selectors=selectors, include_existing=True, in_batches=True)
+        stream = self.session.control.Watch(request)
+        fresh = Tables()
+        try:
+            async for message in stream:
+                self.heard = time.time()
+                if message.kind == StoreAction.KIND_UNSPECIFIED and not message.batch:
+                    for node in self.tables.nodes.values():
+                        if node.id in fresh.nodes:
+                            _merge_response_data(node, fresh.nodes[node.id])
+                    self.tables, self.trouble, self._streaming = fresh, "", True
+                    self.touch()
+                else:
+                    for change in message.batch or [message]:
+                        self._take(fresh, change)
+        finally:
+            self._streaming = False
+            stream.cancel()
+
+    def _take(self, tables: Tables, message: WatchMessage) -> None:
+        kind = message.object.WhichOneof("kind")
+        if kind not in KINDS:
+            # A newer release may send kinds that this one does not show.
+            return
+        thing = getattr(message.object, kind)
+        if message.kind == StoreAction.KIND_REMOVE:
+            tables.drop(kind, thing)
+        else:
+            if kind == "node" and thing.id in tables.nodes:
+                _merge_response_data(tables.nodes[thing.id], thing)
+            tables.put(kind, thing)
+        if tables is self.tables:
+            self.touch()
+
+    async def _lost(self, error: grpc.aio.AioRpcError) -> None:
+        """Handle a broken stream: record why, and read the state of the connected manager."""
+        self.trouble = str(failure_of(error, self.session.host)).removeprefix("Error response from daemon: ")
+        self.touch()
+        if not self.known:
+            with suppress(grpc.aio.AioRpcError):
+                await self._read_old()
+
+    async def _read_old(self) -> None:
+        """Read all objects with stale reads, which work without a quorum."""
+        control, tables = self.session.control, Tables()
+        answers = await asyncio.gather(
+            control.ListNodes(ListNodesRequest(), timeout=_CALL_SECONDS),
+            control.ListServices(ListServicesRequest(), timeout=_CALL_SECONDS),
+            control.ListTasks(ListTasksRequest(), timeout=_CALL_SECONDS),
+            control.ListNetworks(ListNetworksRequest(), timeout=_CALL_SECONDS),
+            control.ListSecrets(ListSecretsRequest(), timeout=_CALL_SECONDS),
+            control.ListConfigs(ListConfigsRequest(), timeout=_CALL_SECONDS),
+        )
+        for kind, answer in zip(KINDS, answers, strict=False):
+            for thing in getattr(answer, f"{kind}s"):
+                tables.put(kind, thing)
+        self.tables, self.heard = tables, time.time()
+        self.touch()
+
+    async def _look(self) -> None:
+        """Request data that is not in the store: the leader, reachable managers, resource usage of nodes."""
+        while True:
+            call = self.session.control.ListNodes(ListNodesRequest(with_usage=True), timeout=_CALL_SECONDS)
+            answer = await call
+            old = stale_reason(await call.trailing_metadata())
+            if old:
+                self.trouble = old
+            elif self._streaming:
+                self.heard, self.trouble = time.time(), ""
+            changed = bool(old)
+            for told in answer.nodes:
+                known = self.tables.nodes.get(told.id)
+                if known is not None and _merge_response_data(told, known):
+                    self.tables.moved[told.id] += 1
+                    changed = True
+            if changed:
+                self.touch()
+            await asyncio.sleep(_LOOK_SECONDS * (1 + len(answer.nodes) // _MANY_NODES))
+
+    async def _listen(self) -> None:
+        """Keep the recent events."""
+        request = EventsRequest(follow=True)
+        request.since.FromSeconds(int(time.time()) - 3600)
+        told = {(event.version.index, event.id, event.action) for event in self.events}
+        async for event in self.session.control.Events(request):
+            if (event.version.index, event.id, event.action) not in told:
+                self.events = [*self.events[-_MOST_EVENTS:], event]
+                self.touch()
+
+
+def _merge_response_data(told: Node, known: Node) -> bool:
+    """Keep data that only responses have, not the store; True when it has changed."""
+    moved = False
+    for name in ("manager_status", "usage"):
+        if told.HasField(name) != known.HasField(name) or getattr(told, name) != getattr(known, name):
+            moved = True
+            known.ClearField(name)
+            if told.HasField(name):
+                getattr(known, name).CopyFrom(getattr(told, name))
+    return moved

@@ -1,0 +1,315 @@
+"""The web server: access control, security headers, and background tasks for the pages.
+
+It listens on loopback only, or on a manager for users with certificates (people.py). A request needs a Host header of
+this server (against DNS rebinding), a session cookie or a certificate, and, if it changes something, the session's CSRF
+token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import grpc
+from aiohttp import web
+from cryptography import x509
+
+from flota.base.background import lasting
+from flota.base.unused_memory import give_back_memory
+from flota.cli.failures import CommandFailed
+from flota.cli.output.human import capital
+from flota.cli.session import failure_of
+from flota.dashboard import newest, nodes, overview, resources, services, shell, stacks, tailing
+from flota.dashboard.access import Visitors, is_right
+from flota.dashboard.actions import JOBS, Jobs, done
+from flota.dashboard.cluster import Watched
+from flota.dashboard.figures import Figures
+from flota.dashboard.pages import (
+    CLUSTER,
+    FIGURES,
+    PICTURES,
+    TEMPLATES,
+    VISITOR,
+    environment,
+    prepare,
+    read_assets,
+)
+from flota.dashboard.people import People
+from flota.dashboard.pictures import Pictures
+from flota.rpc.auth.identity import Identity
+from flota.v1.enums import settle_enums
+from flota.v1.local_pb2 import InfoRequest
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+VISITORS = web.AppKey("visitors", Visitors)
+COOKIE = web.AppKey("cookie", str)
+_HOSTS: web.AppKey[frozenset[str]] = web.AppKey("hosts", frozenset)
+_PEOPLE: web.AppKey[People | None] = web.AppKey("people")
+# Limit of a request body: the largest one is a stack's file.
+_MOST_BYTES = 4 << 20
+_FORGET_SECONDS = 60.0
+_THIS_MACHINE = ("127.0.0.1", "localhost", "[::1]")
+_NOT_ALLOWED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+_CHANGES = ("POST", "PUT", "PATCH", "DELETE")
+HEADERS = {
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; font-src 'self'; img-src 'self'; connect-src 'self'; "
+        "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    # Not no-referrer: browsers would then send forms with the origin null.
+    "Referrer-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Permissions-Policy": "camera=(), microphone=(), geolocation=()",
+}
+
+# For users with a certificate, which browsers send along whoever opens the page. On this machine the session cookie
+# (SameSite=Strict) already keeps other sites out, and browsers need 70 ms or more for the new process this asks for.
+_SECURE_HEADERS = {"Cross-Origin-Opener-Policy": "same-origin"}
+
+
+def make_app(
+    session: Session, port: int, names: Sequence[str] = _THIS_MACHINE, people: People | None = None
+) -> web.Application:
+    """The application, for a server with these host names; `people` finds the users from other machines."""
+    app = web.Application(middlewares=[_explain, _guard], client_max_size=_MOST_BYTES)
+    app[VISITORS] = Visitors()
+    # Browsers send a host's cookies to all its ports: each dashboard has its own cookie name.
+    app[COOKIE] = f"flota-{port}"
+    app[_HOSTS] = frozenset(f"{name}:{port}" for name in names)
+    app[_PEOPLE] = people
+    app[TEMPLATES] = environment()
+    app[CLUSTER] = Watched(session)
+    app[FIGURES] = Figures(session)
+    app[PICTURES] = Pictures()
+    app[JOBS] = Jobs()
+    app.on_response_prepare.append(_add_headers)
+    app.cleanup_ctx.append(_work)
+    app.router.add_get("/assets/{mark}/{name}", _asset)
+    app.router.add_get("/enter/{word}", _enter)
+    app.router.add_post("/leave", _leave)
+    for part in (overview, services, newest, stacks, nodes, resources, tailing, shell):
+        app.router.add_routes(part.routes)
+    return app
+
+
+async def _work(app: web.Application) -> AsyncIterator[None]:
+    """Background tasks, while the pages are served."""
+    settle_enums()
+    cluster, figures = app[CLUSTER], app[FIGURES]
+
+    def service_of(task_id: str) -> str:
+        task = cluster.tables.tasks.get(task_id)
+        return task.service_id if task is not None else ""
+
+    async def forget() -> None:
+        while True:
+            await asyncio.sleep(_FORGET_SECONDS)
+            tables = cluster.tables
+            if not cluster.trouble:
+                figures.forget({*tables.tasks, *tables.services, *tables.nodes})
+
+    async def picture() -> None:
+        """Create the views before the first visitor asks for them: those of 20,000 tasks take a while."""
+        async for _ in cluster.changes(_FORGET_SECONDS):
+            if cluster.known:
+                app[PICTURES].services(cluster.tables)
+                app[PICTURES].nodes(cluster.tables)
+                return
+
+    runs: dict[str, Callable[[], Awaitable[None]]] = {
+        "cluster": cluster.run,
+        "prepare": prepare,
+        "picture": picture,
+        "figures": lambda: figures.run(service_of),
+        "forget": forget,
+        "unused memory": give_back_memory,
+    }
+    work = [asyncio.create_task(lasting(run, f"dashboard: {name}")) for name, run in runs.items()]
+    yield
+    for each in work:
+        each.cancel()
+    await app[JOBS].close()
+    await asyncio.gather(*work, return_exceptions=True)
+
+
+# --- access control ---------------------------------------------------------------------------------------------------
+
+
+@web.middleware
+async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Check host, session and CSRF token."""
+    hosts = request.app[_HOSTS]
+    if request.headers.get("Host", "").lower() not in hosts:
+        names = ", ".join(sorted(hosts))
+        raise web.HTTPMisdirectedRequest(text=f"This server answers to these names only: {names}\n")
+    kind = request.match_info.route.name
+    if kind == "hook" or request.match_info.handler in (_asset, _enter):
+        return await handler(request)
+    people = request.app[_PEOPLE]
+    if people is not None:
+        visitor = await people.of(request)
+    else:
+        visitor = request.app[VISITORS].of(request.cookies.get(request.app[COOKIE], ""))
+    if visitor is None:
+        return _closed(request)
+    request[VISITOR] = visitor
+    if request.method in _CHANGES or "Upgrade" in request.headers:
+        origin = request.headers.get("Origin", "")
+        if origin and origin.lower() != f"{request.scheme}://{request.headers['Host'].lower()}":
+            raise web.HTTPForbidden(text="This comes from another site.\n")
+    if request.method in _CHANGES and not is_right(visitor, str((await request.post()).get("csrf", ""))):
+        raise web.HTTPForbidden(text="The page was too old, or not this server's: load it again.\n")
+    return await handler(request)
+
+
+def _closed(request: web.Request) -> web.Response:
+    found = request.app[TEMPLATES].get_template("closed.html")
+    text = found.render(people=request.app[_PEOPLE] is not None)
+    return web.Response(text=text, content_type="text/html", status=401)
+
+
+@web.middleware
+async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Show an error on the page of the request, or else on an error page."""
+    try:
+        return await handler(request)
+    except (CommandFailed, grpc.aio.AioRpcError) as error:
+        text = str(error)
+        if isinstance(error, grpc.aio.AioRpcError):
+            text = str(failure_of(error, request.app[CLUSTER].session.host))
+        text = text.removeprefix("Error response from daemon: ")
+        if request.method == "POST" and VISITOR in request:
+            return await done(request, capital(text), tone="bad")
+        if isinstance(error, grpc.aio.AioRpcError) and error.code() in _NOT_ALLOWED:
+            return _failed(request, 403, "You may not see this", text)
+        return _failed(request, 502, "The cluster did not answer", text)
+    except web.HTTPClientError as error:
+        title = "There is no such thing" if error.status == 404 else "That was refused"
+        return _failed(request, error.status, title, error.text or "")
+
+
+def _failed(request: web.Request, status: int, title: str, text: str) -> web.Response:
+    found = request.app[TEMPLATES].get_template("failed.html")
+    return web.Response(text=found.render(title=title, text=text), content_type="text/html", status=status)
+
+
+async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
+    for name, value in (HEADERS | _SECURE_HEADERS if request.secure else HEADERS).items():
+        response.headers.setdefault(name, value)
+    response.headers.setdefault("Cache-Control", "no-store")
+
+
+async def _enter(request: web.Request) -> web.StreamResponse:
+    """Open a login link: set the session cookie and show the first page.
+
+    Not by a redirect: browsers would send it without the cookie when the link was opened from another site.
+    """
+    visitors, name = request.app[VISITORS], request.app[COOKIE]
+    cookie = visitors.enter(request.match_info["word"])
+    visitor = visitors.of(cookie) if cookie else None
+    if cookie is None or visitor is None:
+        if visitors.of(request.cookies.get(name, "")) is not None:
+            # The link was opened twice in this browser.
+            raise web.HTTPSeeOther("/")
+        return _closed(request)
+    first = request.clone(rel_url="/")
+    first[VISITOR] = visitor
+    response = await overview.overview(first)
+    response.set_cookie(name, cookie, httponly=True, samesite="Strict", path="/")
+    return response
+
+
+async def _leave(request: web.Request) -> web.StreamResponse:
+    request.app[VISITORS].leave(request.cookies.get(request.app[COOKIE], ""))
+    response = _closed(request)
+    response.set_status(200)
+    response.del_cookie(request.app[COOKIE], path="/")
+    return response
+
+
+async def _asset(request: web.Request) -> web.StreamResponse:
+    asset = read_assets().get(request.match_info["name"])
+    if asset is None or asset.mark != request.match_info["mark"]:
+        raise web.HTTPNotFound(text="no such file")
+    response = web.Response(body=asset.data, content_type=asset.type)
+    response.headers["Cache-Control"] = "public, max-age=31536000, immutable"
+    response.headers["Vary"] = "Accept-Encoding"
+    if asset.packed is not asset.data and "gzip" in request.headers.get("Accept-Encoding", ""):
+        response.body = asset.packed
+        response.headers["Content-Encoding"] = "gzip"
+    return response
+
+
+def names_of(certificate: Path) -> list[str]:
+    """The host names in a server's certificate."""
+    found = x509.load_pem_x509_certificate(certificate.read_bytes())
+    names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    addresses = names.get_values_for_type(x509.IPAddress)
+    return [
+        *(name.lower() for name in names.get_values_for_type(x509.DNSName)),
+        *(f"[{address}]" if address.version == 6 else str(address) for address in addresses),
+    ]
+
+
+async def serve_people(
+    session: Session, listen: str, tls: Path, identity: Identity, ready: Callable[[], Awaitable[None]]
+) -> None:
+    """Serve users with certificates at HOST:PORT until `ready` returns, from the manager with this identity.
+
+    `tls` has the server's own cert.pem and key.pem. Raises CommandFailed.
+    """
+    host, _, port = listen.rpartition(":")
+    peers = (await session.local.Info(InfoRequest())).managers
+    address = next((peer.address for peer in peers if peer.node_id == identity.node_id), "")
+    if not address:
+        raise CommandFailed("this machine is no manager, or does not know yet where it can be reached")
+    people = People(session.host, identity, address)
+    try:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        # Webhooks are authorized by their token instead.
+        context.verify_mode = ssl.CERT_OPTIONAL
+        context.load_verify_locations(cadata=identity.root_pem.decode())
+        context.load_cert_chain(tls / "cert.pem", tls / "key.pem")
+        runner = await _runner(make_app(session, int(port), names_of(tls / "cert.pem"), people))
+        try:
+            await web.TCPSite(runner, host.strip("[]"), int(port), ssl_context=context).start()
+            await ready()
+        finally:
+            await runner.cleanup()
+            await people.close()
+    except (OSError, ValueError, x509.ExtensionNotFound) as error:
+        raise CommandFailed(f"cannot serve {listen} with cert.pem and key.pem of {tls}: {error}") from None
+
+
+async def _runner(app: web.Application) -> web.AppRunner:
+    runner = web.AppRunner(app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
+    await runner.setup()
+    return runner
+
+
+async def serve(session: Session, port: int, ready: Callable[[str, Visitors], Awaitable[None]]) -> None:
+    """Serve this machine until cancelled. `ready` is called with the address and the source of login links."""
+    listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        listener.bind(("127.0.0.1", port))
+    except OSError as error:
+        listener.close()
+        raise CommandFailed(f"cannot listen on 127.0.0.1:{port}: {error.strerror} (--port takes another one)") from None
+    port = listener.getsockname()[1]
+    app = make_app(session, port)
+    runner = await _runner(app)
+    try:
+        await web.SockSite(runner, listener).start()
+        await ready(f"http://127.0.0.1:{port}", app[VISITORS])
+    finally:
+        await runner.cleanup()

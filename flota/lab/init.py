@@ -1,0 +1,272 @@
+"""Process 1 of a lab's machine: makes its namespaces, mounts and name, then keeps its daemon running.
+
+    python -m flota.lab.init LAB MACHINE
+
+A machine is found again by this command line (machine.py). The first line on standard input is a Boot in JSON. The
+machine writes "ready" when its namespaces are there, and waits for the line "go", by which time its cable is plugged
+in. EOF before that means that the process that made the lab is dead, and the machine ends.
+
+The switch is a machine without daemon: it owns the bridge, and its process namespace is the parent of all nodes', so
+that its death is the death of the lab.
+
+    python -m flota.lab.init LAB launcher DAEMON
+
+runs for a whole lab: it imports the modules of the command line DAEMON, and is forked for each machine.
+
+SIGHUP restarts the daemon, with the Python that the node's disk names by then (`flota lab upgrade`).
+"""
+
+import importlib
+import json
+import os
+import signal
+import socket
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import NoReturn
+
+from flota.base.own_memory import set_command_line
+from flota.lab import cgroups, kernel, layout
+
+# In place of a machine's name.
+LAUNCHER = "launcher"
+_RESTART_SECONDS = 0.5
+_NODE_NAMESPACES = kernel.CLONE_NEWNS | kernel.CLONE_NEWUTS | kernel.CLONE_NEWIPC | kernel.CLONE_NEWNET
+
+
+@dataclass(frozen=True)
+class Boot:
+    """A machine's configuration."""
+
+    hostname: str
+    cgroup: str
+    # Process 1 of the switch as this machine sees it; 0 for the switch itself.
+    switch_pid: int = 0
+    # Files that take the place of the machine's own, and a node's disk: empty for the switch.
+    hosts: str = ""
+    disk: str = ""
+    command: list[str] = field(default_factory=list)
+    environment: dict[str, str] = field(default_factory=dict)
+    # The first daemon is forked, from this process: a launcher that has imported what it needs.
+    forked: bool = False
+
+    def line(self) -> bytes:
+        """The first line of the input."""
+        return json.dumps(asdict(self)).encode() + b"\n"
+
+
+def main() -> None:
+    """Become a machine, or the launcher of several."""
+    if sys.argv[2] == LAUNCHER:
+        _launch(sys.argv[1], sys.argv[3:])
+    else:
+        _become(Boot(**json.loads(_read_line())))
+
+
+def _launch(lab: str, daemon: Sequence[str]) -> None:
+    """Fork a machine for each two lines: its name with its standard input and output, and how it is to be."""
+    imported = False
+    while line := _read_line():
+        name, stdin, stdout = json.loads(line)
+        boot = Boot(**json.loads(_read_line()))
+        if boot.forked and not imported:
+            importlib.import_module(_main_of(daemon)).prepare()
+            imported = True
+        if not os.fork():
+            os.dup2(stdin, 0)
+            os.dup2(stdout, 1)
+            # Other machines' among them: a machine finds out by EOF that it is not wanted.
+            os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+            set_command_line([sys.executable, "-m", "flota.lab.init", lab, name])
+            _become(boot)
+        os.close(stdin)
+        os.close(stdout)
+
+
+def _main_of(command: Sequence[str]) -> str:
+    """The module that `python -P -m NAME …` runs."""
+    return f"{command[3]}.__main__"
+
+
+def _become(boot: Boot) -> NoReturn:
+    """Become the machine, two processes further down."""
+    try:
+        os.setsid()
+        if boot.switch_pid:
+            kernel.enter(f"/proc/{boot.switch_pid}/ns/pid", kernel.CLONE_NEWPID)
+            # A namespace can be made only from within the parent's, and process 1 there must be left to its init:
+            # so one process more, which ends at once.
+            if child := os.fork():
+                os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        kernel.unshare(kernel.CLONE_NEWPID | (_NODE_NAMESPACES if boot.switch_pid else kernel.CLONE_NEWNET))
+        if os.fork():
+            os._exit(0)
+        with layout.machine_lock():  # With the last lab the group above goes, too.
+            cgroups.make(boot.cgroup)
+        cgroups.enter(boot.cgroup)
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT})
+        if boot.switch_pid:
+            # The current group becomes the root of the machine's view.
+            kernel.unshare(kernel.CLONE_NEWCGROUP)
+            _mount_and_name(boot)
+    except OSError as error:
+        print(f"failed {error}", flush=True)
+        os._exit(1)
+    print("ready", flush=True)
+    if _read_line() != b"go":
+        os._exit(1)
+    null = os.open(os.devnull, os.O_RDWR)
+    for stream in (0, 1):
+        os.dup2(null, stream)
+    _supervise(boot)
+
+
+def _read_line() -> bytes:
+    """One line of the input, not a byte more: the rest is for the child process."""
+    line = b""
+    while (byte := os.read(0, 1)) not in (b"", b"\n"):
+        line += byte
+    return line
+
+
+def _mount_and_name(boot: Boot) -> None:
+    """Set the hostname and mount what is the machine's own."""
+    socket.sethostname(boot.hostname)
+    kernel.mount("none", "/", flags=kernel.MS_REC | kernel.MS_PRIVATE)
+    resolver = Path(os.path.realpath("/etc/resolv.conf"))
+    trees = cgroups.hierarchies()
+    for covered in ("/proc", "/sys"):
+        kernel.detach(covered)
+    kernel.mount("tmpfs", "/run", "tmpfs", kernel.MS_NOSUID | kernel.MS_NODEV, "mode=755")
+    kernel.mount("proc", "/proc", "proc", kernel.MS_NOSUID | kernel.MS_NODEV | kernel.MS_NOEXEC)
+    _mount_sys(trees)
+    files = {"hosts": Path("/etc/hosts"), "hostname": Path("/etc/hostname"), "resolv.conf": resolver}
+    contents = {
+        "hosts": boot.hosts,
+        "hostname": f"{boot.hostname}\n",
+        "resolv.conf": "# A lab has no way to the outside.\n",
+    }
+    for name, place in files.items():
+        if place.is_relative_to("/run"):
+            place.parent.mkdir(parents=True, exist_ok=True)
+            place.write_text(contents[name])
+        elif place.exists():
+            file = Path("/run") / f".lab-{name}"
+            file.write_text(contents[name])
+            kernel.mount(str(file), place, flags=kernel.MS_BIND)
+
+
+def _mount_sys(trees: list[cgroups.Hierarchy]) -> None:
+    """/sys as this network namespace has it, control groups as seen from the machine's own.
+
+    A version 2 tree beside version 1 ones is left out: crun and runc refuse such a mixture.
+    """
+    kernel.mount("sysfs", "/sys", "sysfs", kernel.MS_NOSUID | kernel.MS_NODEV | kernel.MS_NOEXEC)
+    flags = kernel.MS_NOSUID | kernel.MS_NODEV | kernel.MS_NOEXEC
+    if all(tree.unified for tree in trees):
+        kernel.mount("cgroup2", cgroups.ROOT, "cgroup2", flags)
+        cgroups.settle(cgroups.ROOT)
+        return
+    kernel.mount("tmpfs", cgroups.ROOT, "tmpfs", flags, "mode=755")
+    for tree in trees:
+        if not tree.unified:
+            tree.path.mkdir()
+            kernel.mount("cgroup", tree.path, "cgroup", flags, tree.options)
+            for controller in tree.options.split(","):
+                # cpu and cpuacct are often one tree under either name.
+                link = cgroups.ROOT / controller
+                if "=" not in controller and not link.exists():
+                    link.symlink_to(tree.path.name)
+
+
+def _supervise(boot: Boot) -> NoReturn:
+    """Keep the daemon running and reap orphaned processes, until SIGTERM."""
+    daemon = _fork(boot) if boot.forked else _start(boot)
+    ending = restarting = False
+    while True:
+        wait_for = {signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT}
+        missing = bool(boot.command) and not daemon
+        news = signal.sigtimedwait(wait_for, _RESTART_SECONDS) if missing else signal.sigwaitinfo(wait_for)
+        if news is None:
+            daemon = _start(boot)
+        elif news.si_signo != signal.SIGCHLD:
+            restarting = news.si_signo == signal.SIGHUP
+            ending = ending or not restarting
+            if daemon:
+                os.kill(daemon, signal.SIGTERM)
+        for pid, status in _reap():
+            if pid == daemon:
+                daemon = 0
+                if restarting and not ending:
+                    restarting, daemon = False, _start(boot)
+                elif not ending:
+                    _record_exit(boot, status)
+        if ending and not daemon:
+            os._exit(0)
+
+
+def _reap() -> list[tuple[int, int]]:
+    found = []
+    try:
+        while (one := os.waitpid(-1, os.WNOHANG))[0]:
+            found.append((one[0], os.waitstatus_to_exitcode(one[1])))
+    except ChildProcessError:
+        pass
+    return found
+
+
+def _start(boot: Boot) -> int:
+    """Start the daemon; 0 when the machine has none."""
+    if not boot.command:
+        return 0
+    disk, command, environment = Path(boot.disk), boot.command, boot.environment
+    if python := layout.interpreter(disk):
+        command = [python, *command[1:]]
+        environment = environment | {"PATH": layout.path_with(python, environment["PATH"])}
+    log = os.open(disk / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
+    try:
+        return os.posix_spawn(
+            command[0],
+            command,
+            environment,
+            file_actions=[(os.POSIX_SPAWN_DUP2, log, 1), (os.POSIX_SPAWN_DUP2, log, 2)],
+            setsid=True,
+            setsigmask=[],
+        )
+    except OSError as error:
+        with suppress(OSError):
+            os.write(log, f"flota lab: cannot start {command[0]}: {error.strerror}\n".encode())
+        _record_exit(boot, 127)
+        return 0
+    finally:
+        os.close(log)
+
+
+def _fork(boot: Boot) -> int:
+    """Start the daemon without importing it once more. In it this ends as programs do: by SystemExit."""
+    if pid := os.fork():
+        return pid
+    log = os.open(Path(boot.disk) / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    os.close(log)
+    os.setsid()
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    os.environ.clear()
+    os.environ.update(boot.environment)
+    set_command_line(boot.command)
+    sys.exit(importlib.import_module(_main_of(boot.command)).main(boot.command[4:]))
+
+
+def _record_exit(boot: Boot, status: int) -> None:
+    """Write down a daemon's exit status, for the process that waits for it."""
+    # A full disk does not stop the machine.
+    with suppress(OSError), open(Path(boot.disk) / "ends", "a") as file:
+        file.write(f"{status}\n")
+
+
+if __name__ == "__main__":
+    main()

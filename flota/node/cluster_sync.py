@@ -1,0 +1,174 @@
+"""Applies the cluster's changes to this node: role, certificate and list of managers, from the worker's session.
+
+A changed role, or a rotation, needs a new certificate; otherwise a certificate is renewed after 50 to 80 % of its life,
+at random (SwarmKit's ca/renewer.go), so that a cluster's nodes do not all renew at once. A changed list of managers is
+stored for the next start.
+"""
+
+import asyncio
+import datetime
+from contextlib import suppress
+from random import Random, SystemRandom
+
+import structlog
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+
+from flota.base.background import TaskGroup
+from flota.manager.ca.certificates import BACKDATE
+from flota.manager.ca.join import renew_certificate
+from flota.manager.ca.service import wants_new_certificate
+from flota.node.certificate import after_refusal, is_good
+from flota.node.certificate import now as _now
+from flota.node.node import Node
+from flota.rpc.auth.identity import Identity
+from flota.rpc.calls import messages
+from flota.rpc.errors import FlotaError, Unavailable
+from flota.v1.dispatcher_pb2 import SessionMessage
+from flota.v1.local_pb2 import WatchManagerRequest, WatchSessionRequest
+from flota.v1.local_pb2_grpc import AgentStub, ManagerHereStub
+
+_log = structlog.get_logger("node")
+# Between two looks at a worker that does not answer.
+_PAUSE = 0.1
+# Between two tries to get a certificate: grows from the first to the second.
+_FIRST_RETRY = 0.2
+_LONGEST_RETRY = 60.0
+# A wait is never so long that a clock that was set, or a machine that slept, matters.
+_LONGEST_WAIT = 600.0
+
+
+class ClusterSync:
+    """See the module's docstring; `run` it while the node lives."""
+
+    def __init__(self, node: Node, random: Random | None = None) -> None:
+        self._node = node
+        self._random = random or SystemRandom()
+        self._changed = asyncio.Event()
+        # The last message that asked for a certificate: the worker repeats its last one to each new listener.
+        self._answered: SessionMessage | None = None
+        self._due: tuple[x509.Certificate, datetime.datetime] | None = None
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        async with TaskGroup() as group:
+            group.create_task(self._follow_worker())
+            group.create_task(self._follow_manager())
+            group.create_task(self._renew())
+
+    async def _follow_worker(self) -> None:
+        while True:
+            channel = await self._node.worker.until_ready()
+            try:
+                async for message in messages(AgentStub(channel).WatchSession(WatchSessionRequest())):
+                    await self._apply(message)
+            except FlotaError as error:
+                _log.debug("cannot follow the worker's session", reason=str(error))
+            await asyncio.sleep(_PAUSE)
+
+    async def _follow_manager(self) -> None:
+        node = self._node
+        while True:
+            channel = await node.manager.until_ready()
+            try:
+                async for report in messages(ManagerHereStub(channel).WatchManager(WatchManagerRequest())):
+                    await node.apply_manager_report(report)
+                    if node.key_exposed:
+                        self._changed.set()
+            except FlotaError as error:
+                _log.debug("cannot follow the manager", reason=str(error))
+            except (OSError, ValueError) as error:
+                _log.error("cannot store this node's key with the swarm's autolock setting", reason=str(error))
+            node.manager_trouble = ""
+            await asyncio.sleep(_PAUSE)
+
+    async def _apply(self, message: SessionMessage) -> None:
+        node = self._node
+        await node.set_session(message)
+        async with node.lock:
+            identity, record = node.identity, node.record
+            if identity is None or record is None or message.node.id != identity.node_id:
+                return
+            if message.managers and list(message.managers) != list(record.managers):
+                del record.managers[:]
+                record.managers.extend(message.managers)
+                try:
+                    await node.save_record()
+                except OSError as error:
+                    _log.warning("cannot store the list of managers", reason=str(error))
+            if message.root_ca and message.root_ca != identity.root_pem:
+                await self._trust_root(identity, message.root_ca)
+        self._changed.set()
+
+    async def _trust_root(self, identity: Identity, root_pem: bytes) -> None:
+        """The cluster has a new root: it is trusted once our certificate is signed by it."""
+        try:
+            identity.certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(root_pem))
+            await self._node.trust_root(identity, root_pem)
+        except (ValueError, TypeError, InvalidSignature) as error:
+            _log.warning("managers announce another root certificate than this node's", reason=str(error))
+        except OSError as error:
+            _log.warning("cannot store the root certificate", reason=str(error))
+        else:
+            _log.info("this node trusts a new root certificate")
+
+    async def _renew(self) -> None:
+        retry = _FIRST_RETRY
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._seconds_left()):
+                    await self._changed.wait()
+            self._changed.clear()
+            if await self._renew_if_due():
+                retry = _FIRST_RETRY
+                continue
+            await asyncio.sleep(retry * self._random.uniform(0.5, 1.0))
+            retry = min(retry * 2, _LONGEST_RETRY)
+            self._changed.set()
+
+    async def _renew_if_due(self) -> bool:
+        """Renew the certificate if needed; False if that has failed and must be retried."""
+        node = self._node
+        async with node.lock:
+            session, identity, record = node.session, node.identity, node.record
+            if identity is None or record is None:
+                return True
+            asked = (
+                session is not None
+                and session != self._answered
+                and session.node.id == identity.node_id
+                and wants_new_certificate(session.node, identity.role)
+            )
+            if not asked and not node.key_exposed and self._seconds_left() > 0:
+                return True
+            managers = [*node.other_managers(), record.advertise_address] if node.is_manager else node.other_managers()
+            try:
+                issued = await renew_certificate(identity, managers)
+                if asked and session is not None and issued.role != session.node.role:
+                    raise Unavailable("the manager does not know this node's new role yet")
+                await node.renewed(issued)
+            except (FlotaError, OSError) as error:
+                _log.warning("cannot renew this node's certificate yet", reason=str(error))
+                return await after_refusal(node, managers)
+            _log.info("this node has a new certificate", good_until=str(identity.certificate.not_valid_after_utc))
+            node.key_exposed = False
+            if asked:
+                self._answered = session
+            return True
+
+    def _seconds_left(self) -> float:
+        """Seconds until the certificate must be renewed, or until the next check."""
+        identity = self._node.identity
+        if identity is None:
+            return _LONGEST_WAIT
+        if self._due is None or self._due[0] is not identity.certificate:
+            self._due = (identity.certificate, renewal_time(identity.certificate, self._random))
+        if not is_good(identity.certificate, _now()):
+            return 0.0
+        return min(max(0.0, (self._due[1] - _now()).total_seconds()), _LONGEST_WAIT)
+
+
+def renewal_time(certificate: x509.Certificate, random: Random) -> datetime.datetime:
+    """When a certificate must be renewed."""
+    begin, end = certificate.not_valid_before_utc + BACKDATE, certificate.not_valid_after_utc
+    return begin + (end - begin) * random.uniform(0.5, 0.8)

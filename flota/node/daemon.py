@@ -1,0 +1,122 @@
+"""The daemon of one machine: owns its directories, its socket and its two children, from start to signal.
+
+It never reads the cluster's state: `node.Node` has the node's role, `supervisor.Child` runs a child process.
+"""
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+from contextlib import AsyncExitStack, suppress
+
+import structlog
+
+from flota.base.background import TaskGroup, Watch, lasting
+from flota.base.logging import configure
+from flota.base.own_memory import disable_core_dumps
+from flota.base.unused_memory import give_back_memory
+from flota.node.cluster_sync import ClusterSync
+from flota.node.node import Node, Programs
+from flota.node.options import DaemonOptions
+from flota.node.paths import CannotStart, NodePaths
+from flota.node.prefork import Prefork
+from flota.node.serving import socket_server
+
+__all__ = ["DaemonOptions", "run"]
+
+_log = structlog.get_logger("daemon")
+# Messages to the service manager (sd_notify(3)), and the environment variable with its socket.
+READY = "READY=1"
+STOPPING = "STOPPING=1"
+_NOTIFY = "NOTIFY_SOCKET"
+# Seconds that running calls get when the daemon stops.
+_GRACE = 1.0
+# Seconds after which the daemon reports READY without waiting for its children any longer.
+_READY_LIMIT = 5.0
+
+
+def run(options: DaemonOptions, programs: Programs | None = None) -> int:
+    """Run the daemon until SIGTERM or SIGINT; gives the exit status. A refusal to start is one line on stderr."""
+    notifier, programs, forks = Notifier(), programs or Programs(), Prefork()
+    paths = NodePaths(options.state_directory, options.run_directory)
+    # Before there is a thread, such as the log's. A machine that is a worker needs no manager yet.
+    is_worker = os.path.exists(paths.record) and not os.path.exists(paths.raft)
+    forks.fork([programs.worker] if is_worker else [programs.worker, programs.manager])
+    try:
+        configure("daemon", os.uname().nodename)
+        disable_core_dumps()
+        options.check()
+        locks = paths.claim()
+        try:
+            failure = asyncio.run(_run(Node(options, paths, programs, forks.launch), notifier))
+        finally:
+            for lock in locks:
+                os.close(lock)
+    except (CannotStart, OSError) as refusal:
+        print(f"flota daemon: {refusal}", file=sys.stderr)
+        return 1
+    finally:
+        forks.close()
+    return 1 if failure else 0
+
+
+class Notifier:
+    """The service manager that started us (sd_notify).
+
+    The address is taken out of the environment: a container runtime that inherits it would wait for the container to
+    speak.
+    """
+
+    def __init__(self) -> None:
+        self._address = os.environ.pop(_NOTIFY, "")
+
+    def notify(self, state: str) -> None:
+        """Send `state`."""
+        address = self._address
+        if not address.startswith(("/", "@")):
+            return
+        if address.startswith("@"):
+            address = f"\0{address[1:]}"
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender:
+            sender.sendto(state.encode(), address)
+
+
+async def _run(node: Node, notifier: Notifier) -> str:
+    """Run until a signal or a fatal error; returns the reason for the latter."""
+    stopping = asyncio.Event()
+    watch = Watch(lambda _: stopping.set())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(node.stop)
+        server = socket_server(node)
+        await node.start()
+        await server.start()
+        stack.push_async_callback(server.stop, _GRACE)
+        stack.callback(node.gateway.close)
+        node.gateway.open()
+        _log.info("listening", socket=str(node.paths.socket))
+        async with TaskGroup() as group:
+            tasks = [
+                group.create_task(lasting(ClusterSync(node).run, "following the swarm")),
+                group.create_task(lasting(node.gateway.run, "the socket of Docker's clients")),
+                group.create_task(lasting(node.dashboard.run, "the dashboard")),
+                group.create_task(lasting(give_back_memory, "unused memory")),
+                group.create_task(_notify_ready(node, notifier)),
+            ]
+            await stopping.wait()
+            for task in tasks:
+                task.cancel()
+        notifier.notify(STOPPING)
+        _log.info("stopping")
+    return watch.reason
+
+
+async def _notify_ready(node: Node, notifier: Notifier) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_READY_LIMIT):
+            for child in (node.worker, node.manager):
+                if child.wanted:
+                    await child.until_tried()
+    notifier.notify(READY)

@@ -1,0 +1,295 @@
+"""Creates a cluster, or joins one with a token. Both are atomic: after a failure nothing is left."""
+
+import asyncio
+import ipaddress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import grpc.aio
+import structlog
+
+from flota.base.background import TaskGroup, to_the_end
+from flota.base.port_holders import holder
+from flota.manager.allocator.networks import IPV6_LENGTH
+from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, DEFAULT_SUBNET_LENGTH, first_identity
+from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
+from flota.manager.control.rules import check_cluster_spec
+from flota.node import addresses
+from flota.node import record as records
+from flota.node.node import BootstrapOptions, Node
+from flota.rpc.channels import node_channel
+from flota.rpc.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    FlotaError,
+    InvalidArgument,
+    Unsupported,
+    error_from,
+)
+from flota.v1.ca_pb2 import WithdrawNodeRequest
+from flota.v1.ca_pb2_grpc import NodeCaStub
+from flota.v1.control_pb2 import GetJoinTokensRequest, GetUnlockKeyRequest
+from flota.v1.control_pb2_grpc import ControlStub
+from flota.v1.local_pb2 import InitRequest, InitResponse, JoinRequest, JoinResponse
+from flota.v1.process_pb2 import NodeRecord
+from flota.v1.raft_pb2 import RaftLeaveRequest
+from flota.v1.raft_pb2_grpc import RaftMembershipStub
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer
+
+_log = structlog.get_logger("node")
+ALREADY = 'This node is already part of a swarm. Use "flota swarm leave" to leave this swarm and join another one.'
+# Docker waits for 20 s; a manager may have to wait for an election on its way in.
+_LIMIT = 30.0
+# Seconds to tell the managers that a join was given up.
+_UNDO_LIMIT = 5.0
+
+
+async def init(node: Node, request: InitRequest) -> InitResponse:
+    """Create a cluster with this node. Raises a FlotaError."""
+    check_init(request)
+    if request.force_new_cluster and node.is_member:
+        return await _force_new_cluster(node, request)
+    async with entering(node, "init"):
+        record = await addresses.new_record(request)
+        port = request.data_path_port or DEFAULT_DATA_PATH_PORT
+        if found := await asyncio.to_thread(holder, port, "udp"):
+            raise FailedPrecondition(f"cannot init: UDP {port} is taken ({found}): choose another by --data-path-port")
+        issued, root_key = await asyncio.to_thread(first_identity)
+        await node.take_identity(issued)
+        record.data_path_port = port
+        record.managers.add(node_id=issued.node_id, address=record.advertise_address)
+        node.record = record
+        node.bootstrap = BootstrapOptions(request, root_key)
+        # In this order: a worker that comes too early backs off for longer than both take.
+        await node.manager.start(node.manager_config)
+        await enter_session(node)
+        if request.spec.encryption.auto_lock_managers:
+            await node.until_keys_locked()
+        answer = await join_instructions(node)
+        await node.save_record()
+        node.bootstrap = None
+    _log.info("initialized a swarm", node_id=answer.node_id, address=answer.address)
+    return answer
+
+
+async def join(node: Node, request: JoinRequest) -> JoinResponse:
+    """Make this node part of a cluster. Raises a FlotaError."""
+    if not request.addresses:
+        raise InvalidArgument("no manager's address was given: name one to join through, host[:port]")
+    _check_availability(request.availability)
+    async with entering(node, "join"):
+        managers = [with_port(address) for address in request.addresses]
+        record = await addresses.new_record(request, toward=managers[0])
+        record.managers.extend(Peer(address=address) for address in managers)
+        record.join_addresses.extend(managers)
+        # Also when the caller cancels, so that it can be undone.
+        issued = await to_the_end(_enrol(node, request, record))
+        async with TaskGroup() as group:
+            if issued.role == NodeRole.NODE_ROLE_MANAGER:
+                group.create_task(node.manager.start(node.manager_config))
+            group.create_task(enter_session(node))
+        await asyncio.to_thread(records.adopt_joining, node.paths.record)
+    if issued.role != NodeRole.NODE_ROLE_MANAGER:
+        node.begin(node.manager.discard_spare())
+    role = NodeRole.Name(issued.role).removeprefix("NODE_ROLE_").lower()
+    _log.info("joined a swarm", node_id=issued.node_id, role=role, address=record.advertise_address)
+    return JoinResponse(node_id=issued.node_id, role=issued.role)
+
+
+async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> IssuedIdentity:
+    """Get a certificate, which makes us a node of the cluster, and keep it. Raises a FlotaError."""
+    managers = [peer.address for peer in record.managers]
+    issued = await request_certificate(request.token, managers, request.availability)
+    record.data_path_port = issued.data_path_port
+    # Before our manager can become a voter: if it forgot its membership in a power failure, the quorum would miss it.
+    storing = asyncio.create_task(asyncio.to_thread(records.store_joining, node.paths.record, record))
+    try:
+        await node.take_identity(issued)
+        node.record = record
+    finally:
+        await storing
+    return issued
+
+
+async def enter_session(node: Node) -> None:
+    """Tell the worker of the node's membership, and wait until it has a session. Raises ChildFailed."""
+    await node.worker.reconfigure(node.worker_config)
+    await node.until_in_session()
+
+
+async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
+    """Make a cluster of this one manager, from what it has on its disk: the way out when the others are gone for good.
+
+    Raises a FlotaError.
+    """
+    if node.operation:
+        raise _busy(node)
+    # What the daemon may be doing by itself, such as renewing a certificate, is waited for.
+    async with node.lock:
+        node.require_manager()
+        record, identity = node.record, node.identity
+        assert record is not None
+        assert identity is not None
+        before = NodeRecord()
+        before.CopyFrom(record)
+        if request.listen_address:
+            record.listen_address = await addresses.listen_address(request.listen_address, addresses.machine_interfaces)
+        if request.advertise_address:
+            record.advertise_address = await addresses.advertise_address(
+                request.advertise_address, record.listen_address, "", addresses.machine_interfaces
+            )
+        del record.managers[:]
+        record.managers.add(node_id=identity.node_id, address=record.advertise_address)
+        # Those managers are of another cluster from now on.
+        del record.join_addresses[:]
+        node.operation = "force-new-cluster"
+        node.bootstrap = BootstrapOptions(request, b"")
+        try:
+            await node.manager.start(node.manager_config)
+        except BaseException:
+            node.bootstrap = None
+            record.CopyFrom(before)
+            await node.manager.ensure_running(node.manager_config)
+            raise
+        finally:
+            node.bootstrap = None
+            node.operation = ""
+        await node.save_record()
+        return await join_instructions(node)
+
+
+async def join_instructions(node: Node) -> InitResponse:
+    """The response to Init: join tokens and the unlock key."""
+    assert node.record is not None
+    assert node.identity is not None
+    try:
+        control = ControlStub(node.manager.channel)
+        answer = await control.GetJoinTokens(GetJoinTokensRequest(), timeout=_LIMIT)
+        locking = await control.GetUnlockKey(GetUnlockKeyRequest(), timeout=_LIMIT)
+    except grpc.aio.AioRpcError as error:
+        raise error_from(error) from None
+    return InitResponse(
+        node_id=node.identity.node_id,
+        tokens=answer.tokens,
+        address=node.record.advertise_address,
+        unlock_key=locking.unlock_key,
+    )
+
+
+def check_init(request: InitRequest) -> None:
+    """Raises InvalidArgument, Unsupported."""
+    check_cluster_spec(request.spec)
+    if request.spec.ca.signing_certificate or request.spec.ca.signing_key:
+        raise Unsupported("a swarm begins with a root certificate of its own: swarm ca --rotate --ca-cert replaces it")
+    _check_availability(request.availability)
+    port, length = request.data_path_port, request.subnet_length
+    if port and not 1024 <= port <= 49151:
+        raise InvalidArgument.of("data path port", port, "1024 to 49151 is allowed, or 0 for 4789")
+    if length and not 8 <= length <= 29:
+        raise InvalidArgument.of("subnet length", length, "8 to 29 is allowed, or 0 for 24")
+    pools: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
+    for text in request.address_pools:
+        try:
+            pool = ipaddress.ip_network(text)
+        except ValueError:
+            allowed = "a network such as 10.20.0.0/16 or fd00:20::/48 is needed"
+            raise InvalidArgument.of("address pool", text, allowed) from None
+        longest = (length or DEFAULT_SUBNET_LENGTH) if pool.version == 4 else IPV6_LENGTH
+        if pool.prefixlen > longest:
+            raise InvalidArgument.of("address pool", text, f"it is smaller than one subnet of /{longest}")
+        overlap = next((other for other in pools if other.overlaps(pool)), None)
+        if overlap is not None:
+            raise InvalidArgument.of("address pool", text, f"it overlaps the pool {overlap}")
+        pools.append(pool)
+
+
+def _check_availability(availability: int) -> None:
+    if availability not in NodeAvailability.values():
+        raise InvalidArgument.of("availability", availability, "allowed are active, pause and drain")
+
+
+def _busy(node: Node) -> FailedPrecondition:
+    return FailedPrecondition(f"this node is busy: a {node.operation or 'change of its role'} is under way")
+
+
+@asynccontextmanager
+async def entering(node: Node, what: str) -> AsyncIterator[None]:
+    """One at a time, within the limit; whatever goes wrong inside, the machine is as it was before."""
+    if node.lock.locked():
+        raise FailedPrecondition(ALREADY) if node.is_member and not node.operation else _busy(node)
+    async with node.lock:
+        if node.is_member:
+            raise FailedPrecondition(ALREADY)
+        node.operation = what
+        try:
+            async with asyncio.timeout(_LIMIT):
+                await node.worker.until_tried()
+                if not node.worker.running:
+                    raise FailedPrecondition(f"cannot {what}: the worker process does not run: {node.worker.error}")
+                yield
+        except BaseException as failure:  # noqa: BLE001 - raised again, with a message for users
+            reason = _reason(node, what, failure)
+            await node.finish(_undo(node))
+            raise reason from None
+        finally:
+            node.operation = ""
+
+
+def _reason(node: Node, what: str, failure: BaseException) -> BaseException:
+    """The error for the caller; determined before anything is undone."""
+    if isinstance(failure, BaseExceptionGroup):
+        found = next((one for one in failure.exceptions if isinstance(one, FlotaError | OSError)), None)
+        failure = found or failure.exceptions[0]
+    if isinstance(failure, TimeoutError):
+        words = f"cannot {what}: this node did not become part of the swarm within {_LIMIT:g} s"
+        if node.identity is None:
+            lacking = "it has no certificate yet"
+        elif node.is_manager and (node.manager.error or not node.manager.running):
+            lacking = node.manager.error or "its manager process is still starting"
+        elif not node.worker.running:
+            lacking = node.worker.error or "its worker process is still starting"
+        else:
+            lacking = "its worker has no session with a manager"
+        return DeadlineExceeded(f"{words}: {lacking}")
+    if isinstance(failure, OSError):
+        return FailedPrecondition(f"cannot {what}: {failure}")
+    return failure
+
+
+async def _undo(node: Node) -> None:
+    """Take back what was done of an init or join, here and in the cluster."""
+    was_known = node.identity is not None
+    bootstrap, node.bootstrap = node.bootstrap, None
+    if was_known and bootstrap is None:
+        await _withdraw(node, from_cluster=False)
+    await node.manager.stop()
+    if was_known and bootstrap is None:
+        await _withdraw(node, from_cluster=True)
+    if was_known:
+        await node.worker.stop()
+    node.forget()
+    await asyncio.to_thread(records.remove, node.paths.record)
+    await node.forget_files()
+    if was_known:
+        await node.run_outside_cluster()
+
+
+async def _withdraw(node: Node, from_cluster: bool) -> None:
+    """Leave the Raft group, which must be before our manager ends: two of two may be needed to let one go.
+
+    And with `from_cluster`, the cluster, once nothing of us can enter the group any more.
+    """
+    identity = node.identity
+    assert identity is not None
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_UNDO_LIMIT):
+            for address in node.other_managers():
+                try:
+                    async with node_channel(identity, address) as channel:
+                        if identity.is_manager:
+                            await RaftMembershipStub(channel).Leave(RaftLeaveRequest(node_id=identity.node_id))
+                        if from_cluster:
+                            await NodeCaStub(channel).WithdrawNode(WithdrawNodeRequest())
+                    return
+                except grpc.aio.AioRpcError as error:
+                    _log.info("cannot undo a join", manager=address, reason=error.details())

@@ -1,0 +1,142 @@
+"""Writes docs/reference/metrics.md from the code: `python -m flota.node.metrics_page docs/reference/metrics.md`."""
+
+import re
+import sys
+from collections.abc import Iterable, Iterator
+from importlib import import_module
+from pathlib import Path
+from pkgutil import walk_packages
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from prometheus_client import CollectorRegistry
+from prometheus_client.metrics import MetricWrapperBase
+from prometheus_client.registry import Collector
+
+import flota.manager
+import flota.worker
+from flota.base.exposition import WrittenFamily
+from flota.door.metrics import DoorMetrics
+from flota.manager.metrics import docker_names as swarm_metrics
+from flota.manager.metrics.store import StoreMetrics
+from flota.manager.raft.metrics import RaftMetrics
+from flota.manager.store import Store
+from flota.v1.objects_pb2 import Task
+from flota.v1.tasks_pb2 import TaskStats
+from flota.v1.types_pb2 import TaskStatus
+from flota.worker.container_metrics import ContainerMetrics, Running, labels_of
+from flota.worker.engine_metrics import EngineMetrics
+from flota.worker.metrics import TaskStates
+
+_INTRODUCTION = """# Metrics
+
+What the processes of a node tell Prometheus, each on a port of its own: a manager on 9323 (`flota daemon
+--manager-metrics`), the worker of every node on 9324 (`--worker-metrics`). Each has `process_*` and `python_*` besides.
+[monitoring.md](../monitoring.md) says what to do with it. This page is made by `make docs`.
+
+Names that begin with `flota_` are flota's own. `swarm_*` and `engine_daemon_*` are what Docker's daemon calls the same
+figures, `container_*` and `machine_*` are cAdvisor's: dashboards and alerts that were made for those go on.
+"""
+_CONTAINERS = """
+Every `container_*` series has the labels `id`, `name`, `image` and `container_label_*`: one for each label of the
+container, and those that Swarm gives it (`container_label_com_docker_swarm_service_name`, `…_service_id`,
+`…_task_name`, `…_task_id`, `…_node_id`).
+"""
+# Of one route, as HAProxy has it.
+_COLUMNS = (
+    "pxname",
+    "svname",
+    "bin",
+    "bout",
+    "wretr",
+    "wredis",
+    "ttime",
+    "act",
+    *(f"hrsp_{one}xx" for one in range(1, 6)),
+)
+_STATISTICS = f"# {','.join(_COLUMNS)}\nb,BACKEND{',1' * (len(_COLUMNS) - 2)}\n"
+_LABEL = re.compile(r'(\w+)="')
+
+
+class _Registry(CollectorRegistry):
+    """Remembers what was registered, for its labels."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.collectors: list[Collector] = []
+
+    def register(self, collector: Collector) -> None:
+        self.collectors.append(collector)
+        super().register(collector)
+
+
+class Row(NamedTuple):
+    """One metric."""
+
+    name: str
+    kind: str
+    labels: tuple[str, ...]
+    text: str
+
+
+def manager_rows() -> list[Row]:
+    """What a manager shows."""
+    registry = _Registry()
+    swarm_metrics.show(StoreMetrics(Store(), registry), RaftMetrics(registry), "swarm", "node", registry)
+    return _rows([*registry.collectors, *_of_modules(flota.manager)])
+
+
+def worker_rows() -> list[Row]:
+    """What a worker shows."""
+    stats = TaskStats()
+    stats.networks.add()
+    stats.blocks.add()
+    task = Task()
+    task.spec.resources.limits.nano_cpus = 1
+    identity: Any = SimpleNamespace(is_manager=False, cluster_id="swarm", node_id="node")
+    collectors = (
+        TaskStates(lambda: {"running": 1}),
+        EngineMetrics(lambda: {"running": 1}, lambda: identity),
+        DoorMetrics(lambda: _STATISTICS, lambda: {"b": "shop.example.com"}),
+        ContainerMetrics(lambda: [Running(task, TaskStatus(), stats)]),
+    )
+    return _rows([*collectors, *_of_modules(flota.worker)])
+
+
+def _of_modules(package: Any) -> Iterator[Collector]:
+    """Metrics that belong to modules."""
+    for found in walk_packages(package.__path__, f"{package.__name__}."):
+        if found.name.endswith("metrics"):
+            for thing in vars(import_module(found.name)).values():
+                if isinstance(thing, MetricWrapperBase):
+                    yield thing
+
+
+def _rows(collectors: Iterable[Collector]) -> list[Row]:
+    rows = set()
+    for collector in collectors:
+        for family in collector.collect():
+            labels = [*getattr(collector, "_labelnames", ()), *(key for one in family.samples for key in one.labels)]
+            name = f"{family.name}_total" if family.type == "counter" else family.name
+            if isinstance(family, WrittenFamily):
+                labels += [key for line in family.lines for key in _LABEL.findall(line) if key not in labels_of(Task())]
+            kept = tuple(dict.fromkeys(label for label in labels if label != "le"))
+            rows.add(Row(name, family.type, kept, family.documentation))
+    return sorted(rows)
+
+
+def page() -> str:
+    """The whole page."""
+    parts = [_INTRODUCTION]
+    for title, rows, more in (("Manager", manager_rows(), ""), ("Worker", worker_rows(), _CONTAINERS)):
+        parts += [f"\n## {title}\n{more}\n| name | kind | labels | what |\n| --- | --- | --- | --- |\n"]
+        parts += [f"| `{row.name}` | {row.kind} | {' '.join(map(_code, row.labels))} | {row.text} |\n" for row in rows]
+    return "".join(parts)
+
+
+def _code(word: str) -> str:
+    return f"`{word}`"
+
+
+if __name__ == "__main__":
+    Path(sys.argv[1]).write_text(page())

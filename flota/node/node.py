@@ -1,0 +1,421 @@
+"""This machine's membership (none, worker or manager), and its two child processes, which depend on it.
+
+Everything that changes it (join.py, leave.py, cluster_sync.py) holds `lock`. The order of writes makes each change
+atomic: node.json is written last when a membership is created and removed first when it ends; other files without it
+are removed at the next start.
+"""
+
+import asyncio
+import shutil
+import socket
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from flota.manager.ca.join import IssuedIdentity
+from flota.manager.raft.encryption import KeyRing
+from flota.manager.raft.interface import StorageCorrupt, StorageLocked
+from flota.manager.raft.storage import Storage
+from flota.node import addresses, certificate, child_config
+from flota.node import record as records
+from flota.node.autolock import LOCKED, Keys, is_sealed
+from flota.node.dashboard import Dashboard
+from flota.node.gateway import Gateway
+from flota.node.options import DaemonOptions
+from flota.node.paths import NodePaths
+from flota.node.process import ChildFailed, Launch, execute, program, until_predecessor_ended
+from flota.node.supervisor import Child
+from flota.rpc.auth.identity import Identity
+from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.v1.dispatcher_pb2 import SessionMessage
+from flota.v1.local_pb2 import InitRequest, ManagerReport
+from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
+from flota.v1.types_pb2 import NodeRole
+
+_log = structlog.get_logger("node")
+NO_SWARM = (
+    'This node is not a swarm manager. Use "flota swarm init" or "flota swarm join" to connect this node to swarm and '
+    "try again."
+)
+NOT_MANAGER = (
+    "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this "
+    "command on a manager node or promote the current node to a manager."
+)
+
+
+@dataclass(frozen=True)
+class Programs:
+    """Command lines of the children."""
+
+    worker: list[str] = field(default_factory=lambda: program("flota.worker"))
+    manager: list[str] = field(default_factory=lambda: program("flota.manager"))
+    gateway: list[str] = field(default_factory=lambda: program("flota.gateway"))
+    dashboard: list[str] = field(default_factory=lambda: program("flota.dashboard"))
+
+
+@dataclass(frozen=True)
+class BootstrapOptions:
+    """Options for creating a cluster: only the first manager gets them, and only once."""
+
+    request: InitRequest
+    root_key: bytes
+    # A StoreSnapshot to begin with, and the index it was taken at.
+    restore_file: Path | None = None
+    restore_index: int = 0
+
+
+class Node:
+    """See the module's docstring. `start` it, end it with `stop`."""
+
+    def __init__(
+        self,
+        options: DaemonOptions,
+        paths: NodePaths,
+        programs: Programs | None = None,
+        launch: Launch = execute,
+    ) -> None:
+        programs = programs or Programs()
+        self._launch = launch
+        self.options = options
+        self.paths = paths
+        self.hostname = socket.gethostname()
+        self.gateway = Gateway(
+            programs.gateway,
+            paths.docker_socket,
+            paths.socket,
+            options.docker_listen,
+            options.docker_certificates,
+            options.docker_socket,
+            paths.open_identity,
+            self.names,
+        )
+        self.worker = self._child("worker", programs.worker)
+        self.manager = self._child("manager", programs.manager)
+        self.dashboard = Dashboard(
+            programs.dashboard,
+            paths.socket,
+            paths.dashboard,
+            paths.open_identity,
+            self.names,
+            self.manager.until_ready,
+            lambda: self.is_manager,
+        )
+        # Both are there, or neither is; complete once the record is on disk, too.
+        self.record: NodeRecord | None = None
+        self.identity: Identity | None = None
+        self.bootstrap: BootstrapOptions | None = None
+        # Why this node cannot take part although it is a member; empty when it can.
+        self.trouble = ""
+        # Whether the reason is a missing unlock key.
+        self.locked = False
+        # The keys for this node's files, and the error that its manager process reported.
+        self.keys = Keys()
+        self.manager_trouble = ""
+        # The private key was on disk in clear until now, or this manager signed its own certificate: request a new one.
+        self.key_exposed = False
+        self._identity_turn = asyncio.Lock()
+        self._keys_locked = False
+        # Of a certificate that is not good now: a manager's clock, and why this manager signs no other one for itself.
+        self.other_clock: certificate.OtherClock | None = None
+        self.signing_error = ""
+        # What is under way: init, join, leave.
+        self.operation = ""
+        # What a manager told the worker last.
+        self.session: SessionMessage | None = None
+        self.lock = asyncio.Lock()
+        self._changed = asyncio.Condition()
+        self._unfinished: set[asyncio.Task[Any]] = set()
+
+    def _child(self, name: str, argv: list[str]) -> Child:
+        return Child(name, argv, self.paths.child_socket(name), self.paths.child_file(name), self._launch)
+
+    # Life.
+
+    async def start(self) -> None:
+        """Resume the stored membership. Raises CannotStart."""
+        for child in (self.worker, self.manager):
+            await until_predecessor_ended(child.name, self.paths.child_file(child.name))
+        self.record = records.load(self.paths.record)
+        if self.record is None and Storage.is_of_a_member(self.paths.raft):
+            # Power failed during a join, and the managers may already count this one as a member.
+            self.record = records.adopt_joining(self.paths.record)
+        if self.record is None:
+            # Left behind by an init, join or leave that did not come to its end.
+            await asyncio.to_thread(records.remove, self.paths.record)
+            await self.forget_files()
+            await self.run_outside_cluster()
+            return
+        if KeyRing.is_locked(self.paths.raft):
+            # No worker either: it would assume that the node has left, and remove its containers.
+            self.record, self.trouble, self.locked = None, LOCKED, True
+            await asyncio.to_thread(_remove_tree, self.paths.open_identity)
+            _log.warning("this manager is locked: it waits for its unlock key", remedy="flota swarm unlock")
+            return
+        await self.resume(await asyncio.to_thread(self._keys_on_disk))
+
+    def _keys_on_disk(self) -> Keys:
+        try:
+            return Keys.of_directory(self.paths.raft)
+        except (StorageCorrupt, StorageLocked, OSError) as error:
+            # The manager process will report it.
+            _log.warning("the keys cannot be read", reason=str(error))
+            return Keys()
+
+    async def resume(self, keys: Keys) -> None:
+        """Be what the record says, once `keys` are known. Raises CannotStart."""
+        self.keys = keys
+        self.trouble, self.locked = "", False
+        self.record = records.load(self.paths.record)
+        try:
+            Identity.finish(self.paths.identity)
+            stored = Identity(self.paths.identity)
+            key_pem = keys.opened(stored.key_pem)
+            Identity.store(self.paths.open_identity, stored.certificate_pem, key_pem, stored.root_pem)
+            self.identity = Identity(self.paths.open_identity)
+        except (OSError, ValueError) as error:
+            # No worker either, for the reason above.
+            self.record = None
+            self.trouble = (
+                f"the identity in {self.paths.identity} cannot be read ({error}): put it back and restart flota, or "
+                "run flota swarm leave --force and join again"
+            )
+            _log.error("cannot take part in the swarm", reason=self.trouble)
+            return
+        if self.record is not None and await addresses.followed(self.record, addresses.machine_interfaces):
+            _log.warning("this node's address has changed", address=self.record.advertise_address)
+            try:
+                await self.save_record()
+            except OSError as error:
+                _log.warning("cannot store the new address", reason=str(error))
+        await certificate.sign_locally(self)
+        await self.worker.ensure_running(self.worker_config)
+        await self._follow_role()
+
+    async def stop(self) -> None:
+        """End the children; containers stay."""
+        for task in self._unfinished:
+            task.cancel()
+        if self._unfinished:
+            await asyncio.wait(self._unfinished)
+        await asyncio.gather(self.worker.stop(), self.manager.stop(), self.manager.discard_spare())
+        await asyncio.to_thread(_remove_tree, self.paths.open_identity)
+
+    def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `work` in the background; only the daemon's end cancels it."""
+        task = asyncio.create_task(work)
+        self._unfinished.add(task)
+        task.add_done_callback(self._unfinished.discard)
+        return task
+
+    async def finish(self, work: Coroutine[Any, Any, None]) -> None:
+        """Complete `work` even if the caller is cancelled; only the daemon's end cancels it."""
+        await asyncio.shield(self.begin(work))
+
+    # What it is.
+
+    @property
+    def is_member(self) -> bool:
+        """Whether the machine is part of a cluster, or about to be."""
+        return self.record is not None or bool(self.trouble)
+
+    def names(self) -> list[str]:
+        """This machine's names, including the address under which other nodes reach it."""
+        address = self.record.advertise_address.rpartition(":")[0].strip("[]") if self.record is not None else ""
+        listening = self.options.docker_listen.rpartition(":")[0].strip("[]")
+        names = (self.hostname, address, "localhost", "127.0.0.1", "" if listening in ("0.0.0.0", "::") else listening)
+        return [*dict.fromkeys(each for each in names if each)]
+
+    @property
+    def docker_address(self) -> str:
+        """Where this manager serves Docker's API to users; empty when it does not."""
+        host, _, port = self.options.docker_listen.rpartition(":")
+        if not port or self.options.docker_certificates is not None or not self.is_manager or self.record is None:
+            return ""
+        own = self.record.advertise_address.rpartition(":")[0]
+        return f"{own if host.strip('[]') in ('0.0.0.0', '::', '') else host}:{port}"
+
+    @property
+    def is_manager(self) -> bool:
+        """Whether the node's certificate is a manager's."""
+        return self.identity is not None and self.identity.is_manager
+
+    @property
+    def expired(self) -> str:
+        """What is wrong with the certificate at this moment, and what to do; empty when it is good."""
+        if self.identity is None:
+            return ""
+        return certificate.trouble(self.identity.certificate, certificate.now(), self.other_clock, self.signing_error)
+
+    def require_manager(self) -> Child:
+        """The manager child. Raises FailedPrecondition with Docker's words when this node is none."""
+        if self.trouble:
+            raise FailedPrecondition(self.trouble)
+        if self.record is None:
+            raise FailedPrecondition(NO_SWARM)
+        if not self.is_manager:
+            raise FailedPrecondition(NOT_MANAGER)
+        return self.manager
+
+    def require_worker(self) -> Child:
+        """The worker child. Raises FailedPrecondition when it waits for the unlock key."""
+        if self.locked:
+            raise FailedPrecondition(self.trouble)
+        return self.worker
+
+    def manager_addresses(self) -> list[str]:
+        """Addresses of the cluster's managers; on a manager its own comes first."""
+        if self.record is None:
+            return []
+        known = [peer.address for peer in self.record.managers]
+        own = [self.record.advertise_address] if self.is_manager else []
+        return list(dict.fromkeys([*own, *known]))
+
+    def other_managers(self) -> list[str]:
+        """Addresses of the managers that are not this node; last come those that it joined through."""
+        if self.record is None or self.identity is None:
+            return []
+        known = [peer.address for peer in self.record.managers if peer.node_id != self.identity.node_id]
+        return list(dict.fromkeys([*known, *self.record.join_addresses]))
+
+    def worker_config(self) -> WorkerConfig:
+        """The worker's current configuration."""
+        return child_config.worker_config(self)
+
+    def manager_config(self) -> ManagerConfig:
+        """The manager's current configuration."""
+        return child_config.manager_config(self)
+
+    # Changes. The caller holds `lock`, or starts.
+
+    async def take_identity(self, issued: IssuedIdentity) -> None:
+        """Take over the identity `issued`, on disk and in memory."""
+        is_manager = issued.role == NodeRole.NODE_ROLE_MANAGER
+        async with self._identity_turn:
+            key_pem = await asyncio.to_thread(self.keys.on_disk, issued.key_pem, is_manager)
+            for directory, key in ((self.paths.identity, key_pem), (self.paths.open_identity, issued.key_pem)):
+                await asyncio.to_thread(Identity.store, directory, issued.certificate_pem, key, issued.root_pem)
+            if self.identity is None:
+                self.identity = Identity(self.paths.open_identity)
+            else:
+                self.identity.reload()
+
+    async def apply_manager_report(self, report: ManagerReport) -> None:
+        """Our manager process said something: keep its keys in memory, and the certificate's key on disk as it says."""
+        self.manager_trouble = report.trouble
+        self.keys = Keys.of_report(report)
+        async with self._identity_turn:
+            if self.identity is not None:
+                await asyncio.to_thread(self._rewrite_key, self.identity)
+        async with self._changed:
+            self._keys_locked = report.locked
+            self._changed.notify_all()
+
+    async def until_keys_locked(self) -> None:
+        """Wait until nothing of this manager lies on the disk in clear."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._keys_locked)
+
+    def _rewrite_key(self, identity: Identity) -> None:
+        stored = Identity(self.paths.identity)
+        if self.keys.is_right(stored.key_pem, identity.is_manager):
+            return
+        key_pem = self.keys.on_disk(identity.key_pem, identity.is_manager)
+        Identity.store(self.paths.identity, identity.certificate_pem, key_pem, identity.root_pem)
+        self.key_exposed |= self.keys.locked and not is_sealed(stored.key_pem)
+
+    async def save_record(self) -> None:
+        """Write the record as it is now."""
+        assert self.record is not None
+        copy = NodeRecord()
+        copy.CopyFrom(self.record)
+        await asyncio.to_thread(records.store, self.paths.record, copy)
+
+    async def trust_root(self, identity: Identity, root_pem: bytes) -> None:
+        """Trust another root, of which our certificate is, from now on."""
+        same = IssuedIdentity(
+            identity.node_id, identity.cluster_id, identity.role, identity.certificate_pem, identity.key_pem, root_pem
+        )
+        await self.take_identity(same)
+
+    async def renewed(self, issued: IssuedIdentity) -> None:
+        """Take over a new certificate, and the role it gives."""
+        was_manager = self.is_manager
+        await self.take_identity(issued)
+        if self.is_manager != was_manager:
+            _log.info(
+                "this node's role has changed", role=NodeRole.Name(issued.role).removeprefix("NODE_ROLE_").lower()
+            )
+            await self._follow_role()
+
+    async def _follow_role(self) -> None:
+        if self.is_manager:
+            await self.manager.ensure_running(self.manager_config)
+        else:
+            await self.manager.stop()
+            await self.manager.discard_spare()
+            # A manager that is made one again joins as a new member.
+            await asyncio.to_thread(_remove_tree, self.paths.raft)
+            self.keys, self.manager_trouble = Keys(), ""
+
+    async def run_outside_cluster(self) -> None:
+        """Run what a machine without a cluster has: its worker, and a manager process that is ready to begin."""
+        try:
+            if self.worker.running:
+                await self.worker.reconfigure(self.worker_config)
+            else:
+                await self.worker.ensure_running(self.worker_config)
+        except ChildFailed as error:
+            _log.warning("restarting the worker", reason=str(error))
+        await self.worker.until_tried()
+        try:
+            await self.manager.prestart()
+        except FlotaError as error:
+            _log.warning("cannot prestart a manager process", reason=str(error))
+
+    def forget(self) -> None:
+        """This machine is in no cluster."""
+        self.record = self.identity = self.session = None
+        self.trouble = self.signing_error = self.manager_trouble = ""
+        self.locked = self.key_exposed = self._keys_locked = False
+        self.keys = Keys()
+
+    async def forget_files(self) -> None:
+        """Remove what is on disk of a membership, beside the record."""
+        for directory in (self.paths.identity, self.paths.open_identity, self.paths.raft):
+            await asyncio.to_thread(_remove_tree, directory)
+
+    # What the worker is told.
+
+    async def set_session(self, message: SessionMessage) -> None:
+        """A manager said something over the worker's session."""
+        async with self._changed:
+            self.session = message
+            self._changed.notify_all()
+
+    async def until_in_session(self) -> SessionMessage:
+        """Wait until the worker has a session as this node."""
+        async with self._changed:
+            await self._changed.wait_for(
+                lambda: (
+                    self.session is not None
+                    and self.identity is not None
+                    and self.session.node.id == self.identity.node_id
+                )
+            )
+        assert self.session is not None
+        return self.session
+
+
+def _remove_tree(directory: Path) -> None:
+    """Remove a directory and all in it, if it is there: under another name first, so that no half of it is found."""
+    doomed = directory.with_name(f"{directory.name}.removed")
+    shutil.rmtree(doomed, ignore_errors=True)
+    try:
+        directory.rename(doomed)
+    except FileNotFoundError:
+        return
+    records.sync_directory(directory.parent)
+    shutil.rmtree(doomed)

@@ -1,0 +1,241 @@
+"""One process of a child program, from its start to its end (protocol: process.proto).
+
+It runs in a new session (setsid), so that a ^C in the terminal reaches only the daemon, and it ends at EOF on its
+standard input: also when the daemon is killed.
+"""
+
+import asyncio
+import os
+import select
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+import structlog
+
+from flota.base.background import cancel
+from flota.base.own_memory import ARENAS, TRIM_THRESHOLD
+from flota.rpc.errors import FailedPrecondition
+
+_log = structlog.get_logger("child")
+# Seconds from the end of a child's input to SIGTERM, and from there to SIGKILL.
+_PATIENCE = 8.0
+LONGEST_LINE = 1 << 20
+# Seconds to wait for the last output of a process that has ended.
+_OUTPUT_LIMIT = 1.0
+# For all children: as `limit_heap` has it for ourselves.
+ENVIRONMENT = {"MALLOC_ARENA_MAX": str(ARENAS), "MALLOC_TRIM_THRESHOLD_": str(TRIM_THRESHOLD)}
+
+
+class ChildFailed(FailedPrecondition):
+    """A child cannot do its work; the message is the reason that it gave."""
+
+
+class Process(Protocol):
+    """What we need of an asyncio.subprocess.Process."""
+
+    stdin: asyncio.StreamWriter | None
+    stdout: asyncio.StreamReader | None
+
+    @property
+    def pid(self) -> int: ...
+    @property
+    def returncode(self) -> int | None: ...
+    async def wait(self) -> int: ...
+    def send_signal(self, signal: int) -> None: ...
+
+
+class Launch(Protocol):
+    """How a process is started: with pipes to us, and with our `descriptors`. Raises OSError."""
+
+    async def __call__(self, argv: Sequence[str], descriptors: Sequence[int] = ()) -> Process: ...
+
+
+def program(module: str) -> list[str]:
+    """The command line of a child. The current directory is not on its import path."""
+    return [sys.executable, "-P", "-m", module]
+
+
+async def execute(argv: Sequence[str], descriptors: Sequence[int] = ()) -> Process:
+    """Start a program."""
+    return await asyncio.create_subprocess_exec(
+        *argv,
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        limit=LONGEST_LINE,
+        start_new_session=True,
+        pass_fds=descriptors,
+        cwd="/",
+        env=ENVIRONMENT | os.environ,
+    )
+
+
+class ChildProcess:
+    """See the module's docstring. Make it with `start`, end it with `end`."""
+
+    def __init__(self, name: str, process: Process) -> None:
+        self.name = name
+        self._process = process
+        self._answers: asyncio.Queue[str] = asyncio.Queue()
+        # The reason that it gave for not being able to continue.
+        self.failure = ""
+        self._failed = asyncio.Event()
+        self._listening = asyncio.create_task(self._listen(), name=f"words of the {name}")
+
+    @classmethod
+    async def start(
+        cls, name: str, argv: Sequence[str], descriptors: Sequence[int] = (), launch: Launch = execute
+    ) -> "ChildProcess":
+        """Start one; it gets ready to be configured, and has our `descriptors`, too. Raises ChildFailed."""
+        try:
+            process = await launch(argv, descriptors)
+        except OSError as error:
+            raise ChildFailed(f"the {name} process cannot be started: {error.strerror}: {argv[0]}") from None
+        return cls(name, process)
+
+    @property
+    def pid(self) -> int:
+        """Its process id."""
+        return self._process.pid
+
+    @property
+    def alive(self) -> bool:
+        """Whether it has not ended."""
+        return self._process.returncode is None and not self._listening.done()
+
+    async def configure(self, line: bytes) -> None:
+        """Tell it what it is; returns when it is ready. Raises ChildFailed."""
+        stdin = self._process.stdin
+        assert stdin is not None
+        with suppress(BrokenPipeError, ConnectionResetError):
+            stdin.write(line + b"\n")
+            await stdin.drain()
+        answer = await self._answers.get()
+        if answer == "ready":
+            return
+        if answer:
+            raise ChildFailed(answer.removeprefix("failed "))
+        # For later calls.
+        self._answers.put_nowait("")
+        raise ChildFailed(f"the {self.name} process ended before it was ready ({_exit_reason(await self.wait())})")
+
+    async def _listen(self) -> None:
+        stdout = self._process.stdout
+        assert stdout is not None
+        line = b"\n"
+        while line:
+            try:
+                line = await stdout.readline()
+            except ValueError:
+                # Longer than any word of ours.
+                continue
+            word = line.decode(errors="replace").strip()
+            if word.startswith("failed "):
+                self.failure = word.removeprefix("failed ")
+                self._failed.set()
+            if word == "ready" or word.startswith("failed "):
+                self._answers.put_nowait(word)
+            elif word:
+                _log.info("output of a child process", child=self.name, word=word)
+        self._answers.put_nowait("")
+
+    async def wait(self) -> int:
+        """Wait for its end; gives its exit status, negative for a signal."""
+        return await self._process.wait()
+
+    async def ended(self) -> str:
+        """Wait for its end, or for its message that it has to end; returns the reason."""
+        ending = {asyncio.create_task(self.wait()), asyncio.create_task(self._failed.wait())}
+        try:
+            await asyncio.wait(ending, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in ending:
+                task.cancel()
+        if not self.failure:
+            # Its last output may not have been read yet.
+            await asyncio.wait({self._listening}, timeout=_OUTPUT_LIMIT)
+        return self.failure or _exit_reason(await self.wait())
+
+    async def discard(self) -> None:
+        """End it at once. Only one that was never configured: it has nothing to put in order."""
+        with suppress(ProcessLookupError):
+            self._process.send_signal(signal.SIGKILL)
+        await self.end()
+
+    async def end(self) -> None:
+        """End it: by the end of its input, then SIGTERM, then SIGKILL. Returns when it is gone."""
+        stdin = self._process.stdin
+        assert stdin is not None
+        stdin.close()
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PATIENCE):
+                    await self._process.wait()
+                break
+            _log.warning("a child process does not end", child=self.name, sending=number.name)
+            with suppress(ProcessLookupError):
+                self._process.send_signal(number)
+        await self._process.wait()
+        await cancel(self._listening)
+
+
+def _exit_reason(status: int) -> str:
+    if status < 0:
+        with suppress(ValueError):
+            return f"killed by {signal.Signals(-status).name}"
+    return f"exit status {status}"
+
+
+# A file has each child's process id, so that the next daemon can wait for children that a killed one left behind.
+
+
+def write_pid_file(path: Path, pid: int) -> None:
+    """Write down which process the child is."""
+    path.write_text(f"{pid} {_start_time(pid)}\n")
+
+
+async def until_predecessor_ended(name: str, path: Path) -> None:
+    """Wait until the child that a former daemon left behind is gone; kill it when it does not go by itself."""
+    pid, started = _read_pid_file(path)
+    try:
+        handle = os.pidfd_open(pid) if pid else -1
+    except OSError:
+        handle = -1
+    if handle < 0:
+        return
+    try:
+        if _start_time(pid) == started:
+            _log.info("waiting for an earlier daemon's child process to end", child=name, pid=pid)
+            if not await asyncio.to_thread(_ended, handle, _PATIENCE):
+                _log.warning("killing an earlier daemon's child process, which does not end", child=name, pid=pid)
+                signal.pidfd_send_signal(handle, signal.SIGKILL)
+                await asyncio.to_thread(_ended, handle, _PATIENCE)
+    finally:
+        os.close(handle)
+
+
+def _read_pid_file(path: Path) -> tuple[int, int]:
+    """Process id and start of the child that stands in the file; zeros when none does."""
+    try:
+        pid, started = path.read_text().split()
+        return int(pid), int(started)
+    except (OSError, ValueError):
+        return 0, 0
+
+
+def _ended(handle: int, limit: float) -> bool:
+    poll = select.poll()
+    poll.register(handle, select.POLLIN)
+    return bool(poll.poll(limit * 1000))
+
+
+def _start_time(pid: int) -> int:
+    """When a process started, in the kernel's ticks; 0 when it is gone or dead (proc(5): fields 3 and 22 of stat)."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return 0
+    return 0 if fields[0] == "Z" else int(fields[19])

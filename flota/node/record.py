@@ -1,0 +1,84 @@
+"""STATE/node.json on disk: read, replaced at once, removed. What stands in it: NodeRecord in process.proto.
+
+Fields that another release has written stay (base/stored.py).
+
+During a join the record is called node.joining, until the membership is certain.
+"""
+
+import os
+from pathlib import Path
+
+from google.protobuf import json_format
+
+from flota.base.stored import Unreadable, existing, json_text, read_json
+from flota.node.paths import CannotStart
+from flota.v1.process_pb2 import NodeRecord
+
+
+def load(path: Path) -> NodeRecord | None:
+    """The record; None when this machine is in no cluster. Raises CannotStart."""
+    try:
+        document = read_json(path)
+        if document is None:
+            return None
+        return json_format.ParseDict(document, NodeRecord(), ignore_unknown_fields=True)
+    except (Unreadable, json_format.ParseError) as error:
+        raise CannotStart(str(error) if isinstance(error, Unreadable) else f"{path} is damaged: {error}") from None
+
+
+def store(path: Path, record: NodeRecord) -> None:
+    """Replace the file; after a loss of power the old one is still there."""
+    _write(path, record)
+    _joining(path).unlink(missing_ok=True)
+
+
+def store_joining(path: Path, record: NodeRecord) -> None:
+    """Keep the record of a join that is under way."""
+    _write(_joining(path), record)
+
+
+def _write(path: Path, record: NodeRecord) -> None:
+    known = {field.json_name for field in NodeRecord.DESCRIPTOR.fields}
+    strange = {name: value for name, value in existing(path).items() if name not in known}
+    unfinished = _unfinished(path)
+    descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    with os.fdopen(descriptor, "wb") as file:
+        file.write(json_text(json_format.MessageToDict(record), before=strange))
+        file.flush()
+        os.fsync(file.fileno())
+    unfinished.rename(path)
+    sync_directory(path.parent)
+
+
+def adopt_joining(path: Path) -> NodeRecord | None:
+    """Make the record of a join that was under way the one that counts; None when there is none."""
+    try:
+        _joining(path).rename(path)
+    except FileNotFoundError:
+        return None
+    sync_directory(path.parent)
+    return load(path)
+
+
+def _joining(path: Path) -> Path:
+    return path.with_suffix(".joining")
+
+
+def _unfinished(path: Path) -> Path:
+    return path.with_suffix(".new")
+
+
+def remove(path: Path) -> None:
+    """This machine is in no cluster any longer."""
+    for one in (path, _joining(path), _unfinished(path)):
+        one.unlink(missing_ok=True)
+    sync_directory(path.parent)
+
+
+def sync_directory(directory: Path) -> None:
+    """What was renamed and removed in it is so also after a loss of power."""
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,153 @@
+"""RUN/flota.sock: the daemon answers the Local service, and forwards other calls to the responsible child process."""
+
+import platform
+from collections.abc import AsyncIterator
+from typing import Any
+
+import grpc.aio
+
+from flota.base.socket_files import share
+from flota.base.stored import release
+from flota.node.autolock import unlock
+from flota.node.join import init, join
+from flota.node.leave import leave
+from flota.node.node import Node
+from flota.node.restore import restore
+from flota.rpc.contract import service_paths
+from flota.rpc.errors import Unavailable
+from flota.rpc.forward import ForwardedServices
+from flota.rpc.servers import local_server
+from flota.v1 import local_pb2_grpc
+from flota.v1.local_pb2 import (
+    AgentStatusRequest,
+    AgentStatusResponse,
+    InfoRequest,
+    InfoResponse,
+    InitRequest,
+    InitResponse,
+    JoinRequest,
+    JoinResponse,
+    LeaveRequest,
+    LeaveResponse,
+    RestoreRequest,
+    RestoreResponse,
+    UnlockRequest,
+    UnlockResponse,
+)
+
+# Timeout for a busy worker: the rest of the answer is useful without it.
+_STATUS_LIMIT = 2.0
+# A manager that is starting is waited for: after a restart of flota the next command works.
+_START_LIMIT = 5.0
+_GONE = "this node's {} process ended while it was asked: try again in a moment"
+
+
+class Local(local_pb2_grpc.LocalServicer):
+    """The calls about this machine."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    async def Init(self, request: InitRequest, context: Any) -> InitResponse:
+        """Begin a cluster."""
+        return await init(self._node, request)
+
+    async def Join(self, request: JoinRequest, context: Any) -> JoinResponse:
+        """Join one."""
+        return await join(self._node, request)
+
+    async def Leave(self, request: LeaveRequest, context: Any) -> LeaveResponse:
+        """Leave it."""
+        await leave(self._node, request.force)
+        return LeaveResponse()
+
+    async def Unlock(self, request: UnlockRequest, context: Any) -> UnlockResponse:
+        """Open what autolock keeps closed."""
+        await unlock(self._node, request.key)
+        return UnlockResponse()
+
+    async def Restore(self, request_iterator: AsyncIterator[RestoreRequest], context: Any) -> RestoreResponse:
+        """Begin a swarm with what a backup holds."""
+        return await restore(self._node, request_iterator)
+
+    async def Info(self, request: InfoRequest, context: Any) -> InfoResponse:
+        """What this machine is, as far as is known without asking the cluster."""
+        node = self._node
+        answer = InfoResponse(version=release(), state_directory=str(node.paths.state))
+        answer.description.hostname = node.hostname
+        answer.description.platform.os = platform.system().lower()
+        answer.description.platform.architecture = platform.machine()
+        status = await self._ask_worker()
+        if status.HasField("description"):
+            answer.description.CopyFrom(status.description)
+        answer.runtime, answer.runtime_version = status.runtime, status.runtime_version
+        answer.containers_running, answer.images = status.containers_running, status.images
+        answer.state, answer.error = state_of(node, status)
+        record, identity = node.record, node.identity
+        if record is not None and identity is not None:
+            answer.node_id, answer.cluster_id, answer.role = identity.node_id, identity.cluster_id, identity.role
+            answer.node_address = record.advertise_address.rpartition(":")[0].strip("[]")
+            answer.managers.extend(record.managers)
+            answer.docker_address = node.docker_address
+        metrics = [node.options.worker_metrics, node.options.manager_metrics if node.is_manager else ""]
+        answer.metrics_addresses.extend(address for address in metrics if address)
+        return answer
+
+    async def _ask_worker(self) -> AgentStatusResponse:
+        try:
+            agent = local_pb2_grpc.AgentStub(self._node.worker.channel)
+            return await agent.Status(AgentStatusRequest(), timeout=_STATUS_LIMIT)
+        except (Unavailable, grpc.aio.AioRpcError):
+            return AgentStatusResponse()
+
+
+def state_of(node: Node, status: AgentStatusResponse) -> tuple["InfoResponse.State.ValueType", str]:
+    """The node's state in one word, and what is wrong with it; `status` is what its worker says."""
+    if node.locked:
+        return InfoResponse.STATE_LOCKED, node.trouble
+    if node.trouble or node.expired:
+        return InfoResponse.STATE_ERROR, node.trouble or node.expired
+    if node.operation in ("init", "join"):
+        return InfoResponse.STATE_PENDING, ""
+    if node.record is None:
+        return InfoResponse.STATE_INACTIVE, node.worker.error
+    for child in (node.manager, node.worker):
+        if child.wanted and child.error:
+            return InfoResponse.STATE_ERROR, f"the {child.name} process is not running: {child.error}"
+    if status.removed:
+        return InfoResponse.STATE_ERROR, f"{status.session_error}: run flota swarm leave, then join again"
+    if node.manager_trouble:
+        return InfoResponse.STATE_ERROR, f"this manager takes no part: {node.manager_trouble}"
+    error = f"no session with a manager: {status.session_error}" if status.session_error else ""
+    for child in (node.manager, node.worker):
+        if child.last_failure:
+            error = f"the {child.name} process ended by an error and was started again: {child.last_failure}"
+    known = node.session is not None or node.manager.running
+    return (InfoResponse.STATE_ACTIVE if known else InfoResponse.STATE_PENDING), error
+
+
+def socket_server(node: Node) -> grpc.aio.Server:
+    """The server on RUN/flota.sock, to be started."""
+    server = local_server(node.paths.socket)
+    share(node.paths.socket)
+    local_pb2_grpc.add_LocalServicer_to_server(Local(node), server)
+    server.add_generic_rpc_handlers(
+        (
+            ForwardedServices(
+                service_paths("Agent", "Containers"), lambda: node.require_worker().channel, _GONE.format("worker")
+            ),
+            # On a worker, its own tasks only: managers answer for other nodes.
+            ForwardedServices(service_paths("Tasks"), lambda: _for_tasks(node), _GONE.format("manager or worker")),
+            ForwardedServices(
+                service_paths("Control", "Logs", "NetworkChecks", "NodeUpgrades", "NodeVolumes", "Users", "Audit"),
+                lambda: node.require_manager().channel,
+                _GONE.format("manager"),
+                lambda: node.require_manager().channel_within(_START_LIMIT),
+            ),
+        )
+    )
+    return server
+
+
+def _for_tasks(node: Node) -> grpc.aio.Channel:
+    return node.require_manager().channel if node.is_manager else node.require_worker().channel

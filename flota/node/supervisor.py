@@ -1,0 +1,202 @@
+"""Supervises a child program: starts, watches, restarts (with backoff) and ends it.
+
+It is independent of what the program does. Every start gets a fresh configuration, so that a restarted process has the
+current one.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import grpc.aio
+import structlog
+from google.protobuf import json_format
+from google.protobuf.message import Message
+
+from flota.base.background import to_the_end
+from flota.node.process import ChildFailed, ChildProcess, Launch, execute, write_pid_file
+from flota.rpc.channels import local_channel
+from flota.rpc.errors import Unavailable
+
+_log = structlog.get_logger("child")
+_FIRST_PAUSE = 0.1
+_LONGEST_PAUSE = 10.0
+# After a run of so many seconds the backoff starts again at its first value.
+_STABLE = 30.0
+
+Configuration = Callable[[], Message]
+
+
+class Child:
+    """See the module's docstring; not running until `start` or `ensure_running`. `socket` is what it answers on."""
+
+    def __init__(self, name: str, argv: Sequence[str], socket: Path, pid_file: Path, launch: Launch = execute) -> None:
+        self.name = name
+        # Why it is not running; empty when it is, and when it is not meant to.
+        self.error = ""
+        # The last error that ended it, and until when to report that although it runs again.
+        self._last_failure, self._failure_until = "", 0.0
+        self._argv = argv
+        self._launch = launch
+        self._socket = socket
+        self._pid_file = pid_file
+        self._configuration: Configuration | None = None
+        self._supervising: asyncio.Task[None] | None = None
+        self._process: ChildProcess | None = None
+        self._spare: ChildProcess | None = None
+        self._channel: grpc.aio.Channel | None = None
+        self._changed = asyncio.Condition()
+
+    # A process kept ready.
+
+    async def prestart(self) -> None:
+        """Have a process whose imports are done, so that the next start is quick."""
+        if self._spare is None or not self._spare.alive:
+            await self.discard_spare()
+            self._spare = await ChildProcess.start(self.name, self._argv, launch=self._launch)
+
+    async def discard_spare(self) -> None:
+        """No process is kept ready any longer."""
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            await spare.discard()
+
+    async def _start_process(self) -> ChildProcess:
+        spare, self._spare = self._spare, None
+        if spare is not None and spare.alive:
+            return spare
+        if spare is not None:
+            await spare.end()
+        return await ChildProcess.start(self.name, self._argv, launch=self._launch)
+
+    # Running.
+
+    @property
+    def wanted(self) -> bool:
+        """Whether it is meant to be running."""
+        return self._supervising is not None
+
+    @property
+    def running(self) -> bool:
+        """Whether it runs and is ready."""
+        return self._channel is not None
+
+    @property
+    def last_failure(self) -> str:
+        """The error that has ended it a short while ago, although it runs again; empty when it has been sound since."""
+        return self._last_failure if asyncio.get_running_loop().time() < self._failure_until else ""
+
+    @property
+    def channel(self) -> grpc.aio.Channel:
+        """To its socket. Raises Unavailable when it is not running at the moment."""
+        if self._channel is None:
+            raise Unavailable(f"this node's {self.name} is not running: {self.error or 'it is starting'}")
+        return self._channel
+
+    async def start(self, configuration: Configuration) -> None:
+        """Start it; returns when it is ready. Raises ChildFailed, and then it is not running."""
+        first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        await self.ensure_running(configuration, first)
+        try:
+            await first
+        except BaseException:
+            await self.stop()
+            raise
+
+    async def ensure_running(self, configuration: Configuration, first: asyncio.Future[None] | None = None) -> None:
+        """Start it and keep trying until it runs; does not wait for that. `first` gets the result of the first try."""
+        await self.stop()
+        self._configuration = configuration
+        self._supervising = asyncio.create_task(self._supervise(first), name=f"keep the {self.name}")
+
+    async def reconfigure(self, configuration: Configuration) -> None:
+        """Give the running process another configuration; returns when it is ready again. Raises ChildFailed."""
+        self._configuration = configuration
+        await self.until_ready()
+        process = self._process
+        assert process is not None
+        await process.configure(self._configuration_line())
+
+    async def until_ready(self) -> grpc.aio.Channel:
+        """Wait until it runs; gives its channel."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._channel is not None)
+        return self.channel
+
+    async def channel_within(self, limit: float) -> grpc.aio.Channel:
+        """The channel, once a start that is under way has come to its end; waits `limit` seconds at most.
+
+        Raises Unavailable.
+        """
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit):
+                await self.until_tried()
+        return self.channel
+
+    async def until_tried(self) -> None:
+        """Wait until it runs or a try has failed."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._channel is not None or bool(self.error))
+
+    async def stop(self) -> None:
+        """End it; returns when it is gone. No error when it is not running."""
+        keeping, self._supervising = self._supervising, None
+        if keeping is not None:
+            keeping.cancel()
+            # Not gather: if this is cancelled, the task still ends its process.
+            await asyncio.wait({keeping})
+        self.error, self._failure_until = "", 0.0
+
+    def _configuration_line(self) -> bytes:
+        assert self._configuration is not None
+        return json_format.MessageToJson(self._configuration(), indent=None).encode()
+
+    async def _supervise(self, first: asyncio.Future[None] | None) -> None:
+        pause = _FIRST_PAUSE
+        loop = asyncio.get_running_loop()
+        while True:
+            began = loop.time()
+            try:
+                process = self._process = await self._start_process()
+                try:
+                    write_pid_file(self._pid_file, process.pid)
+                    await process.configure(self._configuration_line())
+                    await self._open_channel()
+                    if first is not None and not first.done():
+                        first.set_result(None)
+                    self.error = f"it ended ({await process.ended()})"
+                    if process.failure:
+                        self._last_failure, self._failure_until = process.failure, loop.time() + _STABLE
+                finally:
+                    # Also while we are being cancelled: a process never outlives its supervisor.
+                    await to_the_end(self._close_process(process))
+            except (ChildFailed, OSError) as failure:
+                self.error = str(failure)
+                if first is not None and not first.done():
+                    first.set_exception(ChildFailed(self.error))
+            except Exception as defect:  # noqa: BLE001 - the child must run again whatever has failed
+                _log.exception("supervising a child process failed with an internal error", child=self.name)
+                self.error = f"{type(defect).__name__}: {defect}"
+                if first is not None and not first.done():
+                    first.set_exception(ChildFailed(self.error))
+            if loop.time() - began > _STABLE:
+                pause = _FIRST_PAUSE
+            _log.warning("a child process is not running", child=self.name, reason=self.error, again_in=pause)
+            async with self._changed:
+                self._changed.notify_all()
+            await asyncio.sleep(pause)
+            pause = min(pause * 2, _LONGEST_PAUSE)
+
+    async def _open_channel(self) -> None:
+        self.error = ""
+        self._channel = local_channel(f"unix://{self._socket}")
+        async with self._changed:
+            self._changed.notify_all()
+
+    async def _close_process(self, process: ChildProcess) -> None:
+        channel, self._channel, self._process = self._channel, None, None
+        await process.end()
+        self._pid_file.unlink(missing_ok=True)
+        if channel is not None:
+            await channel.close()

@@ -1,0 +1,136 @@
+"""Authenticates a client certificate by its *issuer*, never by what it claims.
+
+A certificate signed by the cluster's root belongs to a node; so does one signed by an intermediate authority in its
+chain that the root has signed: a new root during rotation (manager/ca/rotation.py). Its OU names a role, which counts
+only while the cluster has the same for the node: a demoted manager is a worker at once, whatever certificates it keeps.
+A certificate signed by a key derived from a join token belongs to a joiner with that token's role, whatever its subject
+says.
+"""
+
+import datetime
+from collections.abc import Callable
+from dataclasses import replace
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.x509.oid import NameOID
+
+from flota.rpc.auth.callers import Caller, Trust
+from flota.rpc.auth.identity import USER_OU, role_of_unit
+from flota.rpc.errors import PermissionDenied, Unauthenticated
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.types_pb2 import NodeRole
+
+
+def _now() -> datetime.datetime:
+    return datetime.datetime.now(datetime.UTC)
+
+
+class CertificateAuthenticator:
+    """Authenticator with the value of `trust` at the time of the call."""
+
+    def __init__(self, trust: Callable[[], Trust], now: Callable[[], datetime.datetime] = _now) -> None:
+        self._trust = trust
+        self._now = now
+        self._seen_trust: Trust | None = None
+        self._cache: dict[bytes, tuple[Caller, datetime.datetime]] = {}
+
+    def __call__(self, chain_pem: bytes) -> Caller:
+        """The caller that presents the first of these certificates, with the others as its chain.
+
+        Raises Unauthenticated or, for a removed node, PermissionDenied.
+
+        Expiry is checked when a connection is made. On an open connection a node of the cluster may continue: it renews
+        its certificate there, and a manager whose clock is wrong does not disconnect it.
+        """
+        trust = self._trust()
+        if trust is not self._seen_trust:
+            # A thousand signatures take a second to verify: they are verified again only after a change that concerns
+            # them.
+            if self._seen_trust is None or not trust.signs_like(self._seen_trust):
+                self._cache.clear()
+            self._seen_trust = trust
+        if (shown := self._cache.get(chain_pem)) is None:
+            chain = x509.load_pem_x509_certificates(chain_pem)
+            shown = self._identify(chain, trust), chain[0].not_valid_after_utc
+            if len(self._cache) > 10_000:
+                self._cache.clear()
+            self._cache[chain_pem] = shown
+        caller, end = shown
+        if caller.kind == Kind.CALLER_JOINER:
+            return caller
+        caller, known = _with_current_role(caller, trust)
+        if not known and end < self._now():
+            who = f"user {caller.user}" if caller.user else f"node {caller.node_id}"
+            raise Unauthenticated(f"the certificate of {who} was good until {end:%F %T} UTC")
+        return caller
+
+    def now(self, caller: Caller) -> Caller:
+        """The current identity and role of a caller that was authenticated before, or that another manager names.
+
+        Raises PermissionDenied for a removed node. The signature is not verified again: open calls continue when the
+        root is rotated.
+        """
+        return _with_current_role(caller, self._trust())[0] if caller.node_id or caller.user else caller
+
+    @staticmethod
+    def _identify(chain: list[x509.Certificate], trust: Trust) -> Caller:
+        certificate = chain[0]
+        if _is_of(chain, x509.load_pem_x509_certificates(trust.root_pem)):
+            unit, name = (
+                _attribute(certificate, kind) for kind in (NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME)
+            )
+            if unit == USER_OU:
+                return Caller(Kind.CALLER_USER, user=name, serial=f"{certificate.serial_number:x}")
+            try:
+                role = role_of_unit(unit)
+            except ValueError as error:
+                raise Unauthenticated(str(error)) from None
+            kind = Kind.CALLER_MANAGER if role == NodeRole.NODE_ROLE_MANAGER else Kind.CALLER_WORKER
+            return Caller(kind, name, role, since=certificate.not_valid_before_utc)
+        for authority_pem, role in trust.joiners:
+            if _issued_by(certificate, x509.load_pem_x509_certificate(authority_pem)):
+                return Caller(Kind.CALLER_JOINER, "", role)
+        raise Unauthenticated("the client certificate is not of this cluster")
+
+
+def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
+    """A node or user with the role that the cluster gives it, and whether its certificate may have ended."""
+    if caller.kind == Kind.CALLER_USER:
+        user = trust.users.get(caller.user)
+        if user is None or user.serial != caller.serial:
+            raise PermissionDenied(f"user {caller.user} was removed, or has another certificate now")
+        return replace(caller, user_role=user.role, stacks=frozenset(user.stacks)), False
+    if caller.node_id in trust.removed_nodes:
+        raise PermissionDenied(f"node {caller.node_id} was removed from this cluster")
+    role = trust.role_now(caller.node_id, caller.role, caller.since)
+    if caller.kind == Kind.CALLER_MANAGER and role == NodeRole.NODE_ROLE_WORKER:
+        caller = replace(caller, kind=Kind.CALLER_WORKER, role=role, was_manager=True)
+    return caller, role is not None
+
+
+def _is_of(chain: list[x509.Certificate], roots: list[x509.Certificate]) -> bool:
+    """Whether one of the roots has signed the first certificate, or an authority of the chain that has."""
+    authorities = [one for one in chain[1:] if _is_authority(one) and any(_issued_by(one, root) for root in roots)]
+    return any(_issued_by(chain[0], issuer) for issuer in (*roots, *authorities))
+
+
+def _is_authority(certificate: x509.Certificate) -> bool:
+    try:
+        return certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    except (x509.ExtensionNotFound, ValueError):
+        return False
+
+
+def _issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (InvalidSignature, ValueError, TypeError):
+        return False
+    return True
+
+
+def _attribute(certificate: x509.Certificate, kind: x509.ObjectIdentifier) -> str:
+    """The first value of a subject attribute; empty when there is none."""
+    found = certificate.subject.get_attributes_for_oid(kind)
+    return str(found[0].value) if found else ""

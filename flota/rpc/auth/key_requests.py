@@ -1,0 +1,14 @@
+"""A new private key and its certificate signing request (CSR): the key never leaves its owner."""
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from flota.rpc.auth.tokens import key_pem
+
+
+def create_request() -> tuple[bytes, bytes]:
+    """PEM of the request and of the key."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
+    return request.public_bytes(serialization.Encoding.PEM), key_pem(key)

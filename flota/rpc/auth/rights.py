@@ -1,0 +1,150 @@
+"""Authorization of remote users: the table of roles, and what an operator may not put into a service.
+
+Nodes have their rights from the contract (contract.py). A user's role comes from the cluster, at every call; methods
+that are not listed here are closed to all users.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from google.protobuf.message import Message
+
+from flota.rpc.auth.callers import Caller
+from flota.rpc.contract import Method
+from flota.rpc.errors import PermissionDenied
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.auth_pb2 import hold
+from flota.v1.control_pb2 import CreateNetworkRequest, CreateServiceRequest, UpdateServiceRequest
+from flota.v1.network_options import HOST
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount
+from flota.v1.users_pb2 import UserRole
+from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
+
+# Mounts that reach nothing of a node but what containers made.
+_HARMLESS = (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS, Mount.TYPE_IMAGE)
+_VIEWER = """
+Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetService Control/ListServices
+Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
+Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
+Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
+"""
+_OPERATOR = """
+Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
+Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
+Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
+Tasks/SignalTask NetworkChecks/CheckNetworks
+NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
+"""
+# Exec and Attach among them: a container may have been given a hold on its node by an admin.
+_ADMIN = """
+Tasks/Exec Tasks/Attach
+Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
+NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
+Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
+"""
+
+# The same for what a manager's machine answers by itself to users of Docker's API (gateway/remote_users.py). Starting
+# or entering a container there gives control of the whole node.
+_VIEWER_HERE = """
+Local/Info Agent/Status Agent/ListTasks Agent/ListImages Agent/InspectImage Agent/GetBuildCache
+Containers/ListContainers Containers/WatchContainers Containers/WaitContainer Containers/ContainerLogs Containers/TopOf
+Containers/StatsOf Containers/ContainerSizes Containers/ListBridges
+"""
+_OPERATOR_HERE = """
+Agent/ResolveImage Agent/CheckRegistryAuth Agent/ListVolumes
+"""
+_ADMIN_HERE = """
+Agent/LoadImage Agent/ImportImage Agent/BuildImage Agent/PullImage Agent/RemoveImage Agent/TagImage Agent/SaveImage
+Agent/PushImage Agent/PruneImages Agent/PruneBuildCache
+Agent/CreateVolume Agent/RemoveVolume Agent/PruneVolumes
+Containers/CreateContainer Containers/StartContainer Containers/StopContainer Containers/RenameContainer
+Containers/ConnectContainer Containers/UpdateContainer Containers/RemoveContainer Containers/PauseContainer
+Containers/ExecIn Containers/AttachTo Containers/SignalContainer Containers/ReadArchive Containers/WriteArchive
+Containers/ContainerChanges Containers/ExportContainer Containers/CommitContainer Containers/CreateBridge
+Containers/RemoveBridge
+"""
+
+
+def _table(viewer: str, operator: str, admin: str) -> "dict[str, UserRole.ValueType]":
+    roles = UserRole.USER_ROLE_VIEWER, UserRole.USER_ROLE_OPERATOR, UserRole.USER_ROLE_ADMIN
+    return {
+        f"/flota.v1.{name}": role
+        for role, names in zip(roles, (viewer, operator, admin), strict=True)
+        for name in names.split()
+    }
+
+
+NEEDED = _table(_VIEWER, _OPERATOR, _ADMIN)
+NEEDED_HERE = _table(_VIEWER_HERE, _OPERATOR_HERE, _ADMIN_HERE)
+
+
+# Calls in the audit log: those that change something, and those that return a key.
+_ONLY_LOOK = ("List", "Check", "Resolve")
+RECORDED = frozenset(
+    path
+    for path, role in (NEEDED | NEEDED_HERE).items()
+    if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_ONLY_LOOK)
+)
+
+
+def role_word(role: "UserRole.ValueType") -> str:
+    """As users write it."""
+    return UserRole.Name(role).removeprefix("USER_ROLE_").lower()
+
+
+def check_call(method: Method, caller: Caller) -> None:
+    """Raises PermissionDenied for a caller that may not use the method."""
+    if caller.kind != Kind.CALLER_USER:
+        if caller.kind not in method.callers:
+            who = Kind.Name(caller.kind).removeprefix("CALLER_").lower()
+            raise PermissionDenied(f"a {who} may not call {method.path}")
+        return
+    _check_rights(NEEDED, method.path, caller)
+
+
+def check_call_here(path: str, caller: Caller) -> None:
+    """The same for a method that the machine answers by itself which a user asks."""
+    if caller.kind == Kind.CALLER_USER:
+        _check_rights(NEEDED_HERE, path, caller)
+
+
+def _check_rights(table: "Mapping[str, UserRole.ValueType]", path: str, caller: Caller) -> None:
+    needed = table.get(path)
+    if needed is None:
+        raise PermissionDenied(f"{path} is for this cluster's own machines: run it on one of them")
+    if caller.user_role < needed:
+        raise PermissionDenied(
+            f"user {caller.user} is {role_word(caller.user_role)}: {path.rpartition('/')[2]} needs the role "
+            f"{role_word(needed)}"
+        )
+
+
+def check_request(caller: Caller, request: Message) -> None:
+    """Raises PermissionDenied when an operator asks for what gives a container, or its maker, a hold on a node."""
+    if caller.kind != Kind.CALLER_USER or caller.user_role >= UserRole.USER_ROLE_ADMIN:
+        return
+    if held := _hold(request):
+        raise PermissionDenied(f"user {caller.user} is {role_word(caller.user_role)}: {held} needs the role admin")
+
+
+def _hold(request: Any) -> str:
+    if isinstance(request, CreateServiceRequest | UpdateServiceRequest):
+        return _hold_of(request.spec)
+    if isinstance(request, CreateNodeVolumeRequest) and request.request.driver.options:
+        return "a volume with driver options"
+    if isinstance(request, CreateNetworkRequest) and request.spec.driver.name not in ("", "overlay"):
+        return f"a network with the driver {request.spec.driver.name}"
+    return ""
+
+
+def _hold_of(spec: ServiceSpec) -> str:
+    """What of a service reaches out of its containers; empty when nothing does."""
+    container = spec.task.container
+    found = {
+        "a bind mount": any(mount.type not in _HARMLESS for mount in container.mounts),
+        "a volume with driver options": any(mount.volume_driver.options for mount in container.mounts),
+        "the host's network": any(HOST in (one.target,) for one in spec.task.networks),
+        **{field.GetOptions().Extensions[hold]: True for field, _ in container.ListFields()},
+    }
+    return next((words for words, there in found.items() if words and there), "")

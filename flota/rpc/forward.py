@@ -1,0 +1,283 @@
+"""Proxies RPCs as bytes: from a manager to the leader, from the daemon's socket to its processes.
+
+Messages are not decoded. The caller's identity is sent in the metadata; a receiver trusts it only from a manager's
+certificate (gate.py). When the caller cancels, the forwarded call is cancelled too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, TypeAlias, cast
+
+import grpc
+import grpc.aio
+
+from flota.rpc.auth.callers import Caller
+from flota.rpc.contract import Method, methods
+from flota.rpc.errors import FlotaError, Unavailable, Undecided
+from flota.rpc.idempotency import IDEMPOTENCY_KEY
+from flota.rpc.staleness import CONSISTENCY_KEY, stale_metadata, stale_reason
+from flota.rpc.trailers import ANSWERED_KEY, PERHAPS, TURNED_AWAY_KEY, forwarded_trailers, has_trailer, trailers_of
+
+Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+CALLER_KEY = "flota-caller"
+REQUEST_ID_KEY = "flota-request-id"
+DROPPED = "the manager that was asked leads no longer: try again"
+
+RENEWED = "this manager's certificate was replaced while it asked the leader: try again"
+
+
+def kind_of(method: Method) -> str:
+    """What gRPC calls a method of this kind: unary_unary, unary_stream, stream_unary, stream_stream."""
+    return f"{'stream' if method.client_streams else 'unary'}_{'stream' if method.server_streams else 'unary'}"
+
+
+def rpc_handler(method: Method, one: Any, many: Any, deserializer: Any, serializer: Any) -> Handler:
+    """A handler of the method's kind: `one` answers with a message, `many` with a stream."""
+    if method.client_streams:
+        make = grpc.stream_stream_rpc_method_handler if method.server_streams else grpc.stream_unary_rpc_method_handler
+    else:
+        make = grpc.unary_stream_rpc_method_handler if method.server_streams else grpc.unary_unary_rpc_method_handler
+    return make(many if method.server_streams else one, deserializer, serializer)
+
+
+class LeaderLost(Exception):
+    """A forwarded call got no answer, because the manager is gone or no longer leads."""
+
+    def __init__(self, reason: str, *, never_sent: bool) -> None:
+        super().__init__(f"the leader cannot be reached ({reason}): try again in a moment")
+        # Nothing has happened on the other side.
+        self.never_sent = never_sent
+
+
+async def forward_unary(
+    method: Method, channel: grpc.aio.Channel, request: bytes, context: Any, caller: Caller
+) -> bytes:
+    """Forward one unary call to the leader as `caller`. Raises LeaderLost, and AioRpcError with the leader's error."""
+    kept = (REQUEST_ID_KEY, IDEMPOTENCY_KEY)
+    metadata = [(key, value) for key, value in context.invocation_metadata() if key in kept]
+    metadata.append((CALLER_KEY, caller.to_metadata()))
+    ask: Any = channel.unary_unary(method.path)
+    call = ask(request, metadata=metadata, timeout=context.time_remaining())
+    try:
+        answer = bytes(await call)
+        await forward_staleness(call, context)
+        return answer
+    except asyncio.CancelledError:
+        if not _channel_closed(call):
+            raise
+        raise LeaderLost("it leads no longer", never_sent=False) from None
+    except grpc.aio.AioRpcError as error:
+        details = error.details() or ""
+        if error.code() == grpc.StatusCode.UNAUTHENTICATED:
+            # The root was replaced during the call, which presented the previous certificate.
+            raise LeaderLost(details, never_sent=True) from None
+        if error.code() != grpc.StatusCode.UNAVAILABLE:
+            raise
+        if _never_sent(error):
+            raise LeaderLost("it does not answer", never_sent=True) from None
+        if has_trailer(error.trailing_metadata(), TURNED_AWAY_KEY):
+            raise LeaderLost(details, never_sent=True) from None
+        if _was_answered(error):
+            raise
+        raise LeaderLost(details or "the connection broke", never_sent=False) from None
+
+
+def forwarding_handler(
+    method: Method,
+    channel: grpc.aio.Channel,
+    check: Callable[[Any], Caller | None],
+    gone: str = "",
+    reconnect: Callable[[], Awaitable[grpc.aio.Channel | None]] | None = None,
+) -> Handler:
+    """A handler that forwards one call to `channel`. `check` authenticates the caller and may raise a FlotaError.
+
+    `gone` is the error message for a call that broke because the target process ended; empty: gRPC's own message.
+    `reconnect` gives another channel when the target does not accept our certificate, because it was replaced during
+    the call. The call was not carried out then; one with a single request is retried once.
+    """
+
+    def begin(request: Any, context: Any, channel: grpc.aio.Channel = channel) -> Any:
+        caller = check(context)
+        kept = (REQUEST_ID_KEY, CONSISTENCY_KEY, IDEMPOTENCY_KEY)
+        metadata = [(key, value) for key, value in context.invocation_metadata() if key in kept]
+        if caller is not None:
+            metadata.append((CALLER_KEY, caller.to_metadata()))
+        return getattr(channel, kind_of(method))(method.path)(
+            request, metadata=metadata, timeout=context.time_remaining()
+        )
+
+    async def one(request: Any, context: Any) -> Any:
+        call: Any = None
+        try:
+            call = begin(request, context)
+            answer = await call
+            await forward_staleness(call, context)
+            return answer
+        except asyncio.CancelledError:
+            if not _channel_closed(call):
+                raise
+            return await context.abort(grpc.StatusCode.UNAVAILABLE, *_broken(method, gone or DROPPED))
+        except FlotaError as error:
+            return await context.abort(error.code, str(error), trailers_of(error))
+        except grpc.aio.AioRpcError as error:
+            words = _words(error, gone)
+            if error.code() == grpc.StatusCode.UNAVAILABLE and not _was_answered(error) and not _never_sent(error):
+                return await context.abort(error.code(), *_broken(method, words))
+            return await context.abort(error.code(), words, forwarded_trailers(error))
+
+    async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+        call: Any = None
+        try:
+            call = begin(request, context)
+            try:
+                async for message in call:
+                    yield message
+            except grpc.aio.AioRpcError as error:
+                if reconnect is None or error.code() != grpc.StatusCode.UNAUTHENTICATED:
+                    raise
+                other = None if method.client_streams else await reconnect()
+                if other is None:
+                    raise Unavailable(RENEWED) from None
+                call = begin(request, context, other)
+                async for message in call:
+                    yield message
+            await forward_staleness(call, context)
+        except asyncio.CancelledError:
+            if not _channel_closed(call):
+                raise
+            await context.abort(grpc.StatusCode.UNAVAILABLE, gone or DROPPED)
+        except FlotaError as error:
+            await context.abort(error.code, str(error))
+        except grpc.aio.AioRpcError as error:
+            await context.abort(error.code(), _words(error, gone))
+        finally:
+            if call is not None:
+                call.cancel()
+
+    return rpc_handler(method, one, many, None, None)
+
+
+async def forward_staleness(call: Any, context: Any) -> None:
+    """Pass the server's staleness marker on to our caller."""
+    stale = stale_metadata(stale_reason(await call.trailing_metadata()))
+    if stale:
+        context.set_trailing_metadata(stale)
+
+
+def _channel_closed(call: Any) -> bool:
+    """Whether the call ended because the channel below it was closed, and not because our own caller gave up."""
+    task = asyncio.current_task()
+    return call is not None and call.done() and task is not None and not task.cancelling()
+
+
+def _never_sent(error: grpc.aio.AioRpcError) -> bool:
+    return (error.details() or "").startswith("failed to connect to all addresses")
+
+
+def _broken(method: Method, words: str) -> tuple[str, tuple[tuple[str, str], ...]]:
+    """Message and trailers for a call that was sent and got no answer: its change may have been made."""
+    if method.only_reads or not method.path.startswith("/flota.v1.Control/"):
+        return words, ()
+    return f"{words}. {Undecided.perhaps}", PERHAPS
+
+
+def _was_answered(error: grpc.aio.AioRpcError) -> bool:
+    """Whether a handler raised the error, rather than the connection."""
+    return has_trailer(error.trailing_metadata(), ANSWERED_KEY)
+
+
+def _words(error: grpc.aio.AioRpcError, gone: str) -> str:
+    if gone and error.code() == grpc.StatusCode.UNAVAILABLE and not _was_answered(error):
+        return gone
+    return error.details() or ""
+
+
+class ForwardedServices(grpc.GenericRpcHandler):
+    """Forwards all methods of some services; `channel` is called for every RPC and may raise a FlotaError.
+
+    When that is Unavailable, calls wait for `until`, which gives a channel or raises a FlotaError. `gone`: see
+    passing_handler.
+    """
+
+    def __init__(
+        self,
+        paths: list[str],
+        channel: Callable[[], grpc.aio.Channel],
+        gone: str = "",
+        until: Callable[[], Awaitable[grpc.aio.Channel]] | None = None,
+    ) -> None:
+        self._methods: dict[str, Method] = {path: methods()[path] for path in paths}
+        self._channel = channel
+        self._gone = gone
+        self._until = until
+
+    def service(self, details: grpc.HandlerCallDetails) -> Handler | None:
+        """Called by gRPC for each call."""
+        method = self._methods.get(details.method)
+        if method is None:
+            return None
+        try:
+            channel = self._channel()
+        except Unavailable as error:
+            return failing_handler(method, error) if self._until is None else self._later(method, self._until)
+        except FlotaError as error:
+            return failing_handler(method, error)
+        return forwarding_handler(method, channel, lambda _: None, self._gone)
+
+    def _later(self, method: Method, until: Callable[[], Awaitable[grpc.aio.Channel]]) -> Handler:
+        kind = kind_of(method)
+
+        async def handler() -> Handler:
+            try:
+                return forwarding_handler(method, await until(), lambda _: None, self._gone)
+            except FlotaError as error:
+                return failing_handler(method, error)
+
+        async def one(request: Any, context: Any) -> Any:
+            return await getattr(await handler(), kind)(request, context)
+
+        async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+            async for message in getattr(await handler(), kind)(request, context):
+                yield message
+
+        return rpc_handler(method, one, many, None, None)
+
+
+def failing_handler(method: Method, error: FlotaError) -> Handler:
+    """A handler that fails with `error`."""
+
+    async def one(_: Any, context: Any) -> None:
+        await context.abort(error.code, str(error), trailers_of(error))
+
+    async def many(_: Any, context: Any) -> AsyncIterator[Any]:
+        await context.abort(error.code, str(error), trailers_of(error))
+        yield None
+
+    return rpc_handler(method, one, many, None, None)
+
+
+class _OnBehalf:
+    """A channel that adds the user on whose behalf it is used to every call."""
+
+    def __init__(self, channel: grpc.aio.Channel, caller: Caller) -> None:
+        self._channel = channel
+        self._name = (CALLER_KEY, caller.to_metadata())
+
+    def __getattr__(self, kind: str) -> Any:
+        """unary_unary, unary_stream, …: what stubs are made of."""
+        make = getattr(self._channel, kind)
+        if kind not in ("unary_unary", "unary_stream", "stream_unary", "stream_stream"):
+            return make
+
+        def made(*arguments: Any, **options: Any) -> Callable[..., Any]:
+            call = make(*arguments, **options)
+            return lambda *given, metadata=(), **more: call(*given, metadata=(*(metadata or ()), self._name), **more)
+
+        return made
+
+
+def on_behalf_of(caller: Caller, channel: grpc.aio.Channel) -> grpc.aio.Channel:
+    """`channel`, which is a manager's to a manager, for what a user asks: that one counts the user's rights."""
+    return cast(grpc.aio.Channel, _OnBehalf(channel, caller))

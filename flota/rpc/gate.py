@@ -1,0 +1,258 @@
+"""The interceptor for every RPC, on every server.
+
+It looks up the method in the contract, authenticates and authorizes the caller, and forwards the call to the leader
+where the contract says so, even if the leader changes meanwhile. answering.py runs the handlers of this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, Protocol
+
+import grpc
+import grpc.aio
+
+from flota.rpc.answering import Audit, Check, Permit, encode, guarded
+from flota.rpc.auth.callers import LOCAL, Authenticator, Caller, host_of_peer
+from flota.rpc.auth.rights import RECORDED, check_call, check_request
+from flota.rpc.contract import Method, methods
+from flota.rpc.errors import FlotaError, NoLeader, PermissionDenied, TurnedAway, Unauthenticated, Undecided
+from flota.rpc.forward import (
+    CALLER_KEY,
+    Handler,
+    LeaderLost,
+    failing_handler,
+    forward_unary,
+    forwarding_handler,
+    rpc_handler,
+)
+from flota.rpc.idempotency import IDEMPOTENCY_KEY
+from flota.rpc.open_streams import Calling, OpenStreams
+from flota.rpc.rates import Rates
+from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE
+from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trailers, has_trailer, trailers_of
+from flota.v1.auth_pb2 import Caller as Kind
+
+# Seconds for which a call is retried when its leader is lost: an election takes about a second.
+_LEADER_PATIENCE = 3.0
+_LEADER_PAUSE = 0.05
+_UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
+
+
+class Router(Protocol):
+    """Finds the leader for calls that only it answers."""
+
+    def check_ready(self) -> None:
+        """Raises TurnedAway or Unavailable when this process can answer nothing, not even stale reads."""
+
+    async def leader_channel(self) -> grpc.aio.Channel | None:
+        """None when this process leads; raises Unavailable when there is no leader."""
+
+    def trouble(self) -> FlotaError | None:
+        """Why changes are impossible at the moment; None when they are possible, as far as is known."""
+
+
+class Gate(grpc.aio.ServerInterceptor):
+    """The one interceptor; see the module's docstring."""
+
+    def __init__(
+        self,
+        authenticate: Authenticator | None,
+        router: Router | None,
+        watch: Callable[[str, str], None] | None = None,
+        audit: Audit | None = None,
+        permit: Permit = check_request,
+    ) -> None:
+        self._audit, self._permit = audit, permit
+        self._authenticate = authenticate
+        self._router = router
+        self._streams = OpenStreams(self._now, watch=watch)
+        self._rates = Rates()
+
+    async def intercept_service(
+        self,
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Handler | None]],
+        details: grpc.HandlerCallDetails,
+    ) -> Handler | None:
+        """Called by gRPC for each call before its handler."""
+        method = methods().get(details.method)
+        handler = await continuation(details)
+        if method is None or handler is None:
+            return handler
+        metadata = dict(details.invocation_metadata or ())
+        if method.to_leader and self._router is not None:
+            if not method.client_streams and not method.server_streams:
+                return self._leader_handler(method, handler, metadata, self._router)
+            try:
+                channel = await self._router.leader_channel()
+            except FlotaError as error:
+                return failing_handler(method, error)
+            if channel is not None:
+
+                def check(context: Any) -> Caller:
+                    return self._admit(method, context, metadata)
+
+                passing = forwarding_handler(method, channel, check, reconnect=self._router.leader_channel)
+                return self._revocable(method, passing, metadata)
+        return self._revocable(method, self._answered(method, handler, self._admit, metadata), metadata)
+
+    def _answered(
+        self,
+        method: Method,
+        handler: Any,
+        check: Check,
+        metadata: dict[str, Any],
+        stale: str = "",
+        retried: bool = False,
+    ) -> Handler:
+        audit = self._audit_for(method)
+        return guarded(method, handler, check, metadata, audit, self._permit, stale=stale, retried=retried)
+
+    def _audit_for(self, method: Method) -> Audit:
+        return self._audit if self._audit is not None and method.path in RECORDED else _no_audit
+
+    def _revocable(self, method: Method, handler: Handler, metadata: dict[str, Any]) -> Handler:
+        """A stream between machines ends when its caller loses the permission for it."""
+        if self._authenticate is None or not (method.client_streams or method.server_streams):
+            return handler
+        return self._streams.keep(method, handler, lambda context: self._calling(context, metadata))
+
+    def _leader_handler(self, method: Method, handler: Any, metadata: dict[str, Any], router: Router) -> Handler:
+        """A handler that the current leader answers, even if the leader changes meanwhile."""
+
+        async def attempt(request: bytes, context: Any) -> bytes:
+            stale = ""
+            try:
+                if method.only_reads and metadata.get(CONSISTENCY_KEY) == STALE:
+                    router.check_ready()
+                    channel, stale = None, AS_ASKED
+                else:
+                    channel = await router.leader_channel()
+            except NoLeader as error:
+                if not method.only_reads:
+                    raise
+                channel, stale = None, str(error)
+            if channel is not None:
+                return await forward_unary(
+                    method, channel, request, context, self._check(method, context, metadata, check_role=False)
+                )
+            here: Any = self._answered(method, handler, self._check, metadata, stale=stale, retried=True)
+            answer = await here.unary_unary(request, context)
+            return encode(handler, answer)
+
+        # Calls that may be retried although they may have been carried out.
+        repeatable = method.only_reads or IDEMPOTENCY_KEY in metadata
+
+        async def one(request: bytes, context: Any) -> Any:
+            limit = time.monotonic() + _LEADER_PATIENCE
+            undecided = counted = False
+
+            async def refuse(code: grpc.StatusCode, words: str, trailers: tuple[tuple[str, str], ...]) -> Any:
+                if undecided and code == grpc.StatusCode.UNAVAILABLE:
+                    # The error of an earlier attempt, whatever the result of the last one.
+                    words = words if Undecided.perhaps in words else f"{words}. {Undecided.perhaps}"
+                    trailers = PERHAPS
+                return await context.abort(code, words, trailers)
+
+            while True:
+                try:
+                    if not counted:
+                        counted = True
+                        self._admit(method, context, metadata, check_role=False)
+                    return await attempt(request, context)
+                except LeaderLost as error:
+                    undecided = undecided or not (error.never_sent or method.only_reads)
+                    if time.monotonic() > limit or not (error.never_sent or repeatable):
+                        return await refuse(grpc.StatusCode.UNAVAILABLE, str(router.trouble() or error), ANSWERED)
+                except TurnedAway as error:
+                    # Leadership is being transferred. A manager that stops reports that at once: the caller tries
+                    # another one.
+                    if time.monotonic() > limit or not error.moves:
+                        return await refuse(error.code, str(error), trailers_of(error))
+                except Undecided as error:
+                    undecided = True
+                    if time.monotonic() > limit or not repeatable:
+                        return await refuse(error.code, str(error), trailers_of(error))
+                except FlotaError as error:
+                    return await refuse(error.code, str(error), trailers_of(error))
+                except grpc.aio.AioRpcError as error:
+                    undecided = undecided or has_trailer(error.trailing_metadata(), UNDECIDED_KEY)
+                    if time.monotonic() > limit or not (undecided and repeatable) or error.code() != _UNAVAILABLE:
+                        return await refuse(error.code(), error.details() or "", forwarded_trailers(error) or ANSWERED)
+                await asyncio.sleep(_LEADER_PAUSE)
+
+        return rpc_handler(method, one, None, None, None)
+
+    def _admit(self, method: Method, context: Any, metadata: dict[str, Any], *, check_role: bool = True) -> Caller:
+        """The same as `_check` for a call that begins. Raises ResourceExhausted, too, when there are too many."""
+        caller = self._check(method, context, metadata, check_role=check_role)
+        if self._authenticate is not None:
+            self._rates.check(method.path, caller)
+        return caller
+
+    def _check(self, method: Method, context: Any, metadata: dict[str, Any], *, check_role: bool = True) -> Caller:
+        """The caller. Raises Unauthenticated, PermissionDenied, TurnedAway.
+
+        `check_role` a user's role: else the leader does, which keeps the audit log.
+        """
+        if self._authenticate is None:
+            caller = LOCAL
+        else:
+            calling = self._calling(context, metadata)
+            caller = self._now(calling)
+            if calling.named is None:
+                caller = replace(caller, address=host_of_peer(context.peer()))
+            elif not method.to_leader:
+                # Calls that each machine answers itself are not forwarded: such as a backup, which only root here may
+                # have.
+                raise PermissionDenied(f"{method.path} is not passed on for others")
+            elif caller.kind == Kind.CALLER_LOCAL:
+                # Root on another manager.
+                caller = replace(caller, address=host_of_peer(context.peer()))
+        if check_role or caller.kind != Kind.CALLER_USER:
+            try:
+                check_call(method, caller)
+            except PermissionDenied as error:
+                self._audit_for(method)(method, caller, None)(str(error))
+                raise
+        return caller
+
+    def _calling(self, context: Any, metadata: dict[str, Any]) -> Calling:
+        assert self._authenticate is not None
+        transport = context.auth_context()
+        if not (shown := transport.get("x509_pem_cert")):
+            raise Unauthenticated("a client certificate is needed")
+        # The client's intermediate certificates: on a server gRPC leaves the client's own one out here.
+        chain = transport.get("x509_pem_cert_chain", [b""])
+        text = metadata.get(CALLER_KEY)
+        named = None if text is None else Caller.from_metadata(text)
+        try:
+            return Calling(self._authenticate(shown[0] + chain[0]), named)
+        except PermissionDenied as error:
+            raise _for(named, error) from None
+
+    def _now(self, calling: Calling) -> Caller:
+        assert self._authenticate is not None
+        try:
+            peer = self._authenticate.now(calling.peer)
+        except PermissionDenied as error:
+            raise _for(calling.named, error) from None
+        if calling.named is None:
+            return peer
+        if peer.was_manager:
+            raise _for(calling.named, PermissionDenied(f"node {peer.node_id} is no manager any longer"))
+        if peer.kind != Kind.CALLER_MANAGER:
+            raise PermissionDenied("only managers may pass calls on for others")
+        return self._authenticate.now(calling.named)
+
+
+def _no_audit(*_: object) -> Callable[[str], None]:
+    return lambda _: None
+
+
+def _for(named: Caller | None, refusal: PermissionDenied) -> FlotaError:
+    """A refusal of the forwarding manager does not concern the caller, which can retry through another one."""
+    return refusal if named is None else TurnedAway(f"{refusal}: ask another one")

@@ -1,0 +1,77 @@
+"""A gRPC server that accepts many calls of a method in one round of its event loop.
+
+grpc.aio requests one call of each method from gRPC's core, and needs four rounds until it requests the next: with
+rounds of 10 ms that is 20 calls a second, and thousands of workers that come back to a busy manager would wait for
+minutes. For the streams that every worker opens, this server has more requests open. It uses functions of grpc.aio that
+are not public (tests/unit/rpc/test_accepting.py fails with a release that has changed them).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import grpc
+from grpc._cython import cygrpc
+from grpc.aio._server import Server
+
+from flota.base.background import essential
+
+_AT_ONCE = 16
+_STREAMS = frozenset(
+    {
+        "/flota.v1.Dispatcher/Session",
+        "/flota.v1.Dispatcher/Reports",
+        "/flota.v1.Dispatcher/Assignments",
+        "/flota.v1.NodeCalls/ListenCalls",
+        "/flota.v1.LogBroker/ListenSubscriptions",
+    }
+)
+
+
+class AcceptingServer(Server):
+    """Use it like the result of grpc.aio.server()."""
+
+    def __init__(self, interceptors: Sequence[grpc.aio.ServerInterceptor], options: Sequence[tuple[str, int]]) -> None:
+        super().__init__(None, (), interceptors, options, None, None)
+        self._interceptors = tuple(interceptors)
+        self._streams: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
+        self._accepting: list[asyncio.Task[None]] = []
+
+    def add_registered_method_handlers(
+        self, service_name: str, method_handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]
+    ) -> None:
+        """Called by the generated code."""
+        super().add_registered_method_handlers(service_name, method_handlers)
+        for name, handler in method_handlers.items():
+            if (path := f"/{service_name}/{name}") in _STREAMS:
+                self._streams[path] = handler
+
+    async def start(self) -> None:
+        """Accept calls."""
+        await super().start()
+        resolver = cygrpc._MethodResolver([], self._streams)
+        self._accepting = [
+            essential(self._accept(path, resolver), f"accepting calls of {path}")
+            for path in self._streams
+            for _ in range(_AT_ONCE)
+        ]
+
+    async def stop(self, grace: float | None) -> None:
+        """Accept no more calls, and end those that run after `grace` seconds."""
+        await super().stop(grace)
+        # Stopping has ended their requests.
+        await asyncio.gather(*self._accepting)
+
+    async def _accept(self, path: str, resolver: object) -> None:
+        """As AioServer._server_main_loop does it."""
+        loop = asyncio.get_running_loop()
+        while self._server.is_running():
+            try:
+                call = await self._server._request_registered_call(path.encode())
+            except cygrpc._RequestCallError:
+                return
+            handling = cygrpc._handle_rpc(path, resolver, self._interceptors, call, loop, False)
+            # It keeps a reference to itself until the call ends.
+            loop.create_task(cygrpc._schedule_rpc_coro(handling, call, loop, path))  # noqa: RUF006

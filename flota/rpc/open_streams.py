@@ -1,0 +1,192 @@
+"""Ends open streams whose caller lost the permission for them, because it was removed or demoted.
+
+A call is checked when it begins (gate.py), and a stream may last for months. So all open streams are checked again a
+few times a second: once for each caller, because some thousand workers have several each.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import aclosing, contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from flota.rpc.auth.rights import check_call
+from flota.rpc.errors import FlotaError, PermissionDenied
+from flota.rpc.forward import kind_of, rpc_handler
+from flota.rpc.trailers import trailers_of
+
+if TYPE_CHECKING:
+    from flota.rpc.auth.callers import Caller
+    from flota.rpc.contract import Method
+    from flota.rpc.forward import Handler
+
+# Seconds between two checks.
+CHECK_INTERVAL = 0.5
+# What every worker has open once.
+_SESSION = "/flota.v1.Dispatcher/Session"
+# Seconds after which a check yields to the event loop.
+_SLICE = 0.005
+# Callers checked between two readings of the clock.
+_AT_ONCE = 32
+# Share of a processor that checks may use: with some thousand callers they are less frequent.
+_SHARE = 0.1
+
+
+class Calling(NamedTuple):
+    """The peer of a connection, and the caller on whose behalf it calls, if it is a manager that forwards the call."""
+
+    peer: Caller
+    named: Caller | None = None
+
+
+@dataclass(eq=False)
+class _Stream:
+    method: Method
+    task: asyncio.Task[Any]
+    # gRPC's name for the peer.
+    peer: str
+    refusal: FlotaError | None = None
+    # gRPC is sending a message. Cancelling it now would leave the client without any answer, forever.
+    sending: bool = False
+
+    def end(self, refusal: FlotaError) -> None:
+        if self.refusal is None:
+            self.refusal = refusal
+            if not self.sending:
+                self.task.cancel()
+
+
+@dataclass(eq=False)
+class _Calls:
+    """The open streams of one caller."""
+
+    streams: set[_Stream] = field(default_factory=set)
+    # The caller's identity at the last check of all of them; None when there are new ones.
+    known: Caller | None = None
+
+
+class OpenStreams:
+    """The open streams of one server. `identify` returns a caller's current identity, or raises a FlotaError.
+
+    While it gives the same object, the caller's rights are the same.
+    """
+
+    def __init__(
+        self,
+        identify: Callable[[Calling], Caller],
+        interval: float = CHECK_INTERVAL,
+        watch: Callable[[str, str], None] | None = None,
+    ) -> None:
+        """`watch` is called at each check for each node with a session over a connection to here: with its id, and
+        gRPC's name for the peer.
+        """
+        self._identify = identify
+        self._watch = watch
+        self._interval = interval
+        self._open: dict[Calling, _Calls] = {}
+        # Callers that this check has not reached yet, and the processor time that it has used.
+        self._pending: list[tuple[Calling, _Calls]] = []
+        self._used = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def keep(self, method: Method, handler: Handler, authenticate: Callable[[Any], Calling]) -> Handler:
+        """`handler`, whose calls end when their caller is refused. `authenticate` gives it, or raises a FlotaError."""
+        behaviour = getattr(handler, kind_of(method))
+
+        async def one(request: Any, context: Any) -> Any:
+            with self._revocable(method, context, authenticate) as stream:
+                try:
+                    return await behaviour(request, context)
+                except asyncio.CancelledError:
+                    await _refuse(stream, context)
+                    raise
+
+        async def many(request: Any, context: Any) -> AsyncIterator[Any]:
+            with self._revocable(method, context, authenticate) as stream:
+                try:
+                    async with aclosing(behaviour(request, context)) as messages:
+                        async for message in messages:
+                            stream.sending = True
+                            yield message
+                            stream.sending = False
+                            if stream.refusal is not None:
+                                break
+                except asyncio.CancelledError:
+                    await _refuse(stream, context)
+                    raise
+                await _refuse(stream, context)
+
+        return rpc_handler(method, one, many, handler.request_deserializer, handler.response_serializer)
+
+    @contextmanager
+    def _revocable(self, method: Method, context: Any, authenticate: Callable[[Any], Calling]) -> Iterator[_Stream]:
+        task = asyncio.current_task()
+        assert task is not None
+        stream = _Stream(method, task, context.peer())
+        try:
+            calling = authenticate(context)
+        except FlotaError:
+            # The handler refuses it.
+            yield stream
+            return
+        calls = self._open.setdefault(calling, _Calls())
+        calls.streams.add(stream)
+        calls.known = None
+        if self._timer is None:
+            self._schedule(self._interval)
+        try:
+            yield stream
+        finally:
+            calls.streams.discard(stream)
+            if not calls.streams:
+                del self._open[calling]
+
+    def _schedule(self, seconds: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(seconds, self._check_next)
+
+    def _check_next(self) -> None:
+        self._timer = None
+        if not self._open:
+            return
+        if not self._pending:
+            self._pending, self._used = list(self._open.items()), 0.0
+        began = time.thread_time()
+        end = began + _SLICE
+        try:
+            while self._pending and time.thread_time() < end:
+                # That clock is a system call, which costs as much as a look.
+                for _ in range(min(_AT_ONCE, len(self._pending))):
+                    self._check(*self._pending.pop())
+        finally:
+            self._used += time.thread_time() - began
+            self._schedule(0 if self._pending else max(self._interval, self._used / _SHARE))
+
+    def _check(self, calling: Calling, calls: _Calls) -> None:
+        try:
+            caller = self._identify(calling)
+        except FlotaError as refusal:
+            for stream in calls.streams:
+                stream.end(refusal)
+            return
+        if caller is not calls.known:
+            for stream in calls.streams:
+                try:
+                    check_call(stream.method, caller)
+                except PermissionDenied as refusal:
+                    stream.end(refusal)
+            calls.known = caller
+        if self._watch is not None and calling.named is None:
+            for stream in calls.streams:
+                if stream.method.path == _SESSION and stream.refusal is None:
+                    self._watch(caller.node_id, stream.peer)
+
+
+async def _refuse(stream: _Stream, context: Any) -> None:
+    """Send the caller the reason, if the server ended the call."""
+    if stream.refusal is not None:
+        if stream.task.cancelling():
+            stream.task.uncancel()
+        await context.abort(stream.refusal.code, str(stream.refusal), trailers_of(stream.refusal))

@@ -1,0 +1,63 @@
+"""Rate limits for other machines: a broken or hostile one costs managers little, and the others nothing.
+
+Each caller has a token bucket. Managers are not counted, because they forward others' calls: the callers that they name
+are.
+"""
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import ResourceExhausted
+from flota.v1.auth_pb2 import Caller as Kind
+
+
+class Rate(NamedTuple):
+    """So many calls a second, and so many at once after a quiet time."""
+
+    per_second: float
+    at_once: int
+
+
+# A node beats once a second, and reports on its tasks with many in one call.
+CALLS = Rate(200, 2000)
+# Of one node: its own, at each change of its role or of the root.
+CERTIFICATES = Rate(0.2, 20)
+# Of one join token: whole clusters are begun at once.
+JOINS = Rate(50, 5000)
+_ISSUE = "/flota.v1.NodeCa/IssueNodeCertificate"
+_COUNTED = (Kind.CALLER_WORKER, Kind.CALLER_JOINER, Kind.CALLER_USER)
+# Callers that are remembered.
+_MOST = 50_000
+
+
+class Rates:
+    """Of one server. `clock` gives seconds."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        # What is left in each bucket, and since when.
+        self._buckets: OrderedDict[tuple[str, str], tuple[float, float]] = OrderedDict()
+
+    def check(self, path: str, caller: Caller) -> None:
+        """Count a call. Raises ResourceExhausted."""
+        if path == _ISSUE:
+            joins = caller.kind == Kind.CALLER_JOINER
+            self._take("joins" if joins else "certificates", caller, JOINS if joins else CERTIFICATES)
+        elif caller.kind in _COUNTED:
+            self._take("calls", caller, CALLS)
+
+    def _take(self, what: str, caller: Caller, rate: Rate) -> None:
+        who = caller.node_id or caller.user or f"the join token for {'managers' if caller.role else 'workers'}"
+        key, now = (what, who), self._clock()
+        left, since = self._buckets.pop(key, (float(rate.at_once), now))
+        left = min(rate.at_once, left + (now - since) * rate.per_second)
+        allowed = left >= 1
+        self._buckets[key] = (left - allowed, now)
+        while len(self._buckets) > _MOST:
+            self._buckets.popitem(last=False)
+        if not allowed:
+            wait = (1 - left) / rate.per_second
+            raise ResourceExhausted(f"too many {what} of {who}: try again in {wait:.1f} s")

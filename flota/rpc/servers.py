@@ -1,0 +1,137 @@
+"""gRPC servers of flota: one on a unix socket for this machine, one with mutual TLS for other nodes.
+
+Both run every call through the same gate (gate.py).
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Callable
+from functools import cached_property
+from pathlib import Path
+
+import grpc
+import grpc.aio
+
+from flota.base.port_holders import holder
+from flota.base.socket_files import root_only
+from flota.rpc.answering import LARGEST_TAKEN, Audit, Permit
+from flota.rpc.auth.callers import Authenticator, Caller, Trust
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.rights import check_request
+from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES
+from flota.rpc.gate import Gate, Router
+from flota.rpc.grpc_workarounds.accepting import AcceptingServer
+
+_OPTIONS: list[tuple[str, int]] = [
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.so_reuseport", 0),
+]
+_NODE_OPTIONS: list[tuple[str, int]] = [
+    ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
+    ("grpc.max_receive_message_length", LARGEST_TAKEN),
+    ("grpc.so_reuseport", 0),
+    *KEEPALIVE,
+    ("grpc.http2.min_ping_interval_without_data_ms", 500),
+    ("grpc.http2.max_ping_strikes", 0),
+]
+
+
+class _LateAuthenticator:
+    """Loads the cryptographic library when the first call has to be authenticated."""
+
+    def __init__(self, trust: Callable[[], Trust]) -> None:
+        self._trust = trust
+
+    def __call__(self, chain_pem: bytes) -> Caller:
+        return self._authenticator(chain_pem)
+
+    def now(self, caller: Caller) -> Caller:
+        return self._authenticator.now(caller)
+
+    @cached_property
+    def _authenticator(self) -> Authenticator:
+        from flota.rpc.auth.authentication import CertificateAuthenticator
+
+        return CertificateAuthenticator(self._trust)
+
+
+def local_server(path: Path, router: Router | None = None, audit: Audit | None = None) -> grpc.aio.Server:
+    """A server on a unix socket that only root may use; add servicers, then start it. Replaces a stale socket."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    server = grpc.aio.server(interceptors=[Gate(None, router, audit=audit)], options=_OPTIONS)
+    with root_only():
+        bound = server.add_insecure_port(f"unix://{path}")
+    if bound == 0:
+        raise OSError(f"cannot listen on {path}")
+    return server
+
+
+def node_server(
+    identity: Identity,
+    trust: Callable[[], Trust],
+    listen: str,
+    router: Router | None = None,
+    watch: Callable[[str, str], None] | None = None,
+    audit: Audit | None = None,
+    permit: Permit = check_request,
+) -> grpc.aio.Server:
+    """A server for other nodes on `listen` (host:port), mutual TLS; add servicers, then start it.
+
+    `trust` is asked at every handshake and every call, so that rotated tokens and removed nodes count at once. `watch`:
+    see OpenStreams.
+    `audit` is called for calls that change something, `permit` authorizes requests of users. Raises OSError when the
+    address cannot be had.
+    """
+    shown: Trust | None = None
+
+    def configuration() -> grpc.ServerCertificateConfiguration | None:
+        nonlocal shown
+        now = trust()
+        if not identity.reload() and now is shown:
+            return None
+        shown = now
+        roots = now.root_pem + b"".join(pem for pem, _ in now.joiners)
+        return grpc.ssl_server_certificate_configuration([(identity.key_pem, identity.certificate_pem)], roots)
+
+    first = configuration()
+    assert first is not None
+    credentials = grpc.dynamic_ssl_server_credentials(
+        first,
+        configuration,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
+        require_client_authentication=True,
+    )
+    gate = Gate(_LateAuthenticator(trust), router, watch, audit, permit)
+    # Types describe the library's public class, which is another one.
+    server: grpc.aio.Server = AcceptingServer([gate], _NODE_OPTIONS)  # type: ignore[assignment]
+    try:
+        bound = server.add_secure_port(listen, credentials)
+    except RuntimeError:
+        bound = 0
+    if bound == 0:
+        raise OSError(f"cannot listen on {listen}: {_why_not(listen)}")
+    return server
+
+
+def _why_not(listen: str) -> str:
+    """The kernel's reason for refusing an address, which gRPC does not report."""
+    host, _, port = listen.rpartition(":")
+    try:
+        for family, kind, protocol, _, address in socket.getaddrinfo(
+            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        ):
+            with socket.socket(family, kind, protocol) as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(address)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            found = holder(int(port))
+            which = f" ({found})" if found else ""
+            return f"another process is listening there{which}: choose another port with --listen-addr"
+        return error.strerror or str(error)
+    except ValueError:
+        return "host:port is needed"
+    return "another process was listening there"

@@ -1,0 +1,243 @@
+"""Validation of a service's spec: mode, updates, endpoint.
+
+Semantics: SwarmKit's manager/controlapi/service.go.
+"""
+
+import ipaddress
+import math
+import re
+from collections.abc import Iterable
+from typing import Any
+
+from flota.specs.defaults import UNKNOWN_MODE, mode_of
+from flota.specs.errors import NotSupported, SpecError, within
+from flota.specs.limits import MAX_TASKS
+from flota.specs.rules.names import check_annotations, check_duration, check_service_name, check_unique
+from flota.specs.rules.routes import check_routes
+from flota.specs.rules.task import check_task
+from flota.specs.settings import SETTINGS
+from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.specs.words import check_word, word
+from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Balance, Dependency, EndpointSpec, PortConfig, RebalancePolicy, UpdateConfig
+
+# Names of network interfaces: the kernel allows at most 15 characters.
+_INTERFACE = re.compile(r"[^\s/:]{1,15}")
+_JOBS = ("replicated_job", "global_job")
+
+
+def check_service(spec: ServiceSpec) -> None:
+    """Everything but references (secrets, configs, networks), which need the store. Raises SpecError."""
+    with within("annotations", "name"):
+        check_service_name(spec.annotations.name)
+    check_annotations(spec.annotations)
+    with within("task"):
+        check_task(spec.task)
+    _check_settings(spec)
+    check_mode(spec)
+    for phase, config in (("update", spec.update), ("rollback", spec.rollback)):
+        check_update(phase, config)
+    with within("endpoint"):
+        check_endpoint(spec.endpoint)
+    check_word("balance", "balance", spec.balance, Balance)
+    if spec.balance and spec.endpoint.mode == EndpointSpec.MODE_DNSRR:
+        allowed = "in endpoint mode dnsrr clients choose by themselves; use vip"
+        raise SpecError.of("balance", "balance", word(Balance, spec.balance), allowed)
+    check_routes(spec)
+    _check_sleep(spec)
+    _check_dependencies(spec)
+    _check_rebalance(spec)
+
+
+def _check_settings(spec: ServiceSpec) -> None:
+    """Numbers are within the bounds of their settings, texts are one of the words that the flag takes."""
+    for setting in SETTINGS:
+        if not (setting.allowed or setting.value.islower()):
+            continue
+        value: Any = getattr(*setting.place(spec))
+        allowed = ""
+        if setting.allowed and not setting.allowed[0] <= value <= setting.allowed[1]:
+            allowed = "allowed is {} to {}".format(*setting.allowed)
+        elif isinstance(value, str) and value not in ("", *setting.value.split("|")):
+            allowed = f"only {setting.value} is allowed"
+        if allowed:
+            raise SpecError.of(setting.field, setting.title or setting.name.replace("_", " "), value, allowed)
+
+
+def _check_dependencies(spec: ServiceSpec) -> None:
+    """Valid service names, each once; the services need not exist."""
+    for index, dependency in enumerate(spec.depends_on):
+        with within("depends_on", index):
+            check_service_name(dependency.service)
+            if dependency.service == spec.annotations.name:
+                raise SpecError.of("", "dependency", dependency.service, "a service cannot depend on itself")
+            check_word("condition", "dependency condition", dependency.condition, Dependency.Condition)
+    check_unique("depends_on", "dependency", (dependency.service for dependency in spec.depends_on))
+
+
+def _check_sleep(spec: ServiceSpec) -> None:
+    """Only requests through routes wake a service: clients that connect in other ways would find no task."""
+    if not spec.HasField("sleep_after"):
+        return
+    check_duration("sleep_after", "sleep after", spec.sleep_after)
+    shown = format_duration(nanoseconds_of(spec.sleep_after))
+    if spec.sleep_after.ToNanoseconds() < NANO:
+        raise SpecError.of("sleep_after", "sleep after", shown, "at least 1s is needed")
+    allowed = ""
+    if mode_of(spec) != "replicated":
+        allowed = "only replicated services can sleep"
+    elif not spec.routes:
+        allowed = "only a request through a route wakes a service, and it has none"
+    elif spec.endpoint.ports:
+        allowed = "published ports do not answer while it sleeps; only requests through routes wake it"
+    if allowed:
+        raise SpecError.of("sleep_after", "sleep after", shown, allowed)
+
+
+def _check_rebalance(spec: ServiceSpec) -> None:
+    policy = spec.rebalance
+    check_word("rebalance", "rebalance policy", policy, RebalancePolicy)
+    if policy > RebalancePolicy.REBALANCE_POLICY_OFF and mode_of(spec) != "replicated":
+        shown = word(RebalancePolicy, policy)
+        raise SpecError.of("rebalance", "rebalance policy", shown, "only replicated services are rebalanced")
+
+
+def check_mode(spec: ServiceSpec) -> None:
+    """The mode, and fields that only some modes allow."""
+    mode = mode_of(spec)
+    if mode == UNKNOWN_MODE:
+        name = spec.annotations.name
+        raise NotSupported("", f"service {name} has a mode that this manager's release does not know: upgrade flota")
+    placement = spec.task.placement
+    if mode == "replicated":
+        _check_count("replicated.replicas", "replicas", spec.replicated.replicas)
+    elif placement.max_replicas:
+        raise SpecError.of(
+            "task.placement.max_replicas", "replicas per node", placement.max_replicas,
+            "only replicated services have a maximum",
+        )  # fmt: skip
+    if mode == "replicated_job":
+        _check_count("replicated_job.total_completions", "completions", spec.replicated_job.total_completions)
+        _check_count("replicated_job.max_concurrent", "concurrent tasks", spec.replicated_job.max_concurrent)
+    if mode in _JOBS and (spec.HasField("update") or spec.HasField("rollback")):
+        raise SpecError(
+            "update" if spec.HasField("update") else "rollback",
+            "a job has no update or rollback configuration: an update begins a new run of it",
+        )
+    one_task = mode == "replicated" and (not spec.replicated.HasField("replicas") or spec.replicated.replicas <= 1)
+    for index, attachment in enumerate(spec.task.networks):
+        if attachment.addresses and not one_task:
+            raise SpecError.of(
+                ("task", "networks", index, "addresses", 0), "network address", attachment.addresses[0],
+                "only a service with a single replica can ask for one",
+            )  # fmt: skip
+        if keeps_address(attachment):
+            _check_can_keep_address(spec, index)
+
+
+def _check_can_keep_address(spec: ServiceSpec, index: int) -> None:
+    """A kept address cannot be used by two tasks at once."""
+    if mode_of(spec) != "replicated":
+        raise SpecError(
+            ("task", "networks", index, "driver_options"),
+            f"only replicated services can have the network option {STABLE_ADDRESS_OPTION}",
+        )
+    for phase, config in (("update", spec.update), ("rollback", spec.rollback)):
+        if config.order == UpdateConfig.ORDER_START_FIRST:
+            allowed = "a task that keeps its address needs stop-first: two cannot have it"
+            raise SpecError.of(f"{phase}.order", f"{phase} order", "start-first", allowed)
+
+
+def _check_count(path: str, field: str, count: int) -> None:
+    if count > MAX_TASKS:
+        raise SpecError.of(path, field, count, f"at most {MAX_TASKS:,} are allowed")
+
+
+def check_update(phase: str, config: UpdateConfig) -> None:
+    """The update config; `phase` is update or rollback."""
+    _check_count(f"{phase}.parallelism", f"{phase} parallelism", config.parallelism)
+    check_duration(f"{phase}.delay", f"{phase} delay", config.delay)
+    check_duration(f"{phase}.monitor", f"{phase} monitor", config.monitor)
+    ratio = config.max_failure_ratio
+    if math.isnan(ratio) or not 0 <= ratio <= 1:
+        raise SpecError.of(f"{phase}.max_failure_ratio", f"{phase} max failure ratio", ratio, "allowed is 0 to 1")
+    # A rollback cannot itself be rolled back.
+    but = ("rollback",) if phase == "rollback" else ()
+    action = config.failure_action
+    check_word(f"{phase}.failure_action", f"{phase} failure action", action, UpdateConfig.FailureAction, but)
+    check_word(f"{phase}.order", f"{phase} order", config.order, UpdateConfig.Order)
+
+
+def check_endpoint(endpoint: EndpointSpec) -> None:
+    """Endpoint mode and ports are valid together."""
+    check_word("mode", "endpoint mode", endpoint.mode, EndpointSpec.Mode)
+    _check_ports(endpoint.ports)
+    if endpoint.mode == EndpointSpec.MODE_DNSRR:
+        for port in endpoint.ports:
+            if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS:
+                raise SpecError.of(
+                    "ports", "published port", port.published_port or port.target_port,
+                    "endpoint mode dnsrr has no address to publish in ingress mode; use mode=host or endpoint mode vip",
+                )  # fmt: skip
+
+
+def _check_ports(ports: Iterable[PortConfig]) -> None:
+    published: set[tuple[int, int, int]] = set()
+    whole: set[bytes] = set()
+    proxied: dict[int, PortConfig] = {}
+    for index, port in enumerate(ports):
+        with within("ports", index):
+            _check_port(port)
+            if port.proxy_protocol:
+                _check_beside(port, proxied.setdefault(port.target_port % 4096, port))
+            text = port.SerializeToString(deterministic=True)
+            key = (port.publish_mode, port.protocol, port.published_port)
+            if text in whole or (port.published_port and key in published):
+                raise SpecError.of("", "published port", _shown(port), "it is given twice")
+            whole.add(text)
+            published.add(key)
+
+
+def _check_port(port: PortConfig) -> None:
+    check_word("protocol", "port protocol", port.protocol, PortConfig.Protocol)
+    check_word("publish_mode", "publish mode", port.publish_mode, PortConfig.PublishMode)
+    if not 1 <= port.target_port <= 65535:
+        raise SpecError.of("target_port", "target port", port.target_port, "allowed is 1 to 65535")
+    if port.published_port > 65535:
+        raise SpecError.of("published_port", "published port", port.published_port, "allowed is 0 (any) to 65535")
+    if port.last_published_port:
+        raise SpecError.of("last_published_port", "range of published ports", _shown(port), "a service needs one port")
+    _check_host_address(port.host_address)
+    if port.interface and port.host_address:
+        raise SpecError.of("interface", "interface", port.interface, "an address is given, too: one of both is allowed")
+    if port.interface and not _INTERFACE.fullmatch(port.interface):
+        raise SpecError.of("interface", "interface", port.interface, "a name such as eth1 is needed")
+    check_word("proxy_protocol", "PROXY protocol", port.proxy_protocol, PortConfig.ProxyProtocol)
+    if port.proxy_protocol and port.protocol != PortConfig.PROTOCOL_TCP:
+        raise SpecError.of("proxy_protocol", "PROXY protocol of port", _shown(port), "it is for TCP")
+
+
+def _check_host_address(text: str) -> None:
+    """Empty, or one address in its shortest form."""
+    try:
+        good = not text or (str(address := ipaddress.ip_address(text)) == text and not address.is_unspecified)
+    except ValueError:
+        good = False
+    if not good:
+        allowed = "an address of nodes is needed, or nothing for all of them"
+        raise SpecError.of("host_address", "host address", text, allowed)
+
+
+def _check_beside(port: PortConfig, there: PortConfig) -> None:
+    """Each proxied port has a listener beside it in the task, on one of 4,096 ports (proxy_protocol.py)."""
+    if there.target_port != port.target_port:
+        allowed = "with PROXY protocol, two of a service must not differ by a multiple of 4096"
+        raise SpecError.of("target_port", "target port", port.target_port, allowed)
+    if there.proxy_protocol != port.proxy_protocol:
+        allowed = "with PROXY protocol, it has one version for all that publish it"
+        raise SpecError.of("target_port", "target port", port.target_port, allowed)
+
+
+def _shown(port: PortConfig) -> str:
+    return f"{port.published_port or port.target_port}/{word(PortConfig.Protocol, port.protocol)}"

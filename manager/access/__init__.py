@@ -1,0 +1,1 @@
+"""Access control: users, trusted certificates, limits to stacks, the audit log."""

@@ -1,0 +1,1 @@
+"""The leader's loops beside orchestration, allocation and scheduling."""

@@ -1,0 +1,88 @@
+"""Metrics of the store: nodes and tasks by state, services. Updated from a watch, never by counting anew."""
+
+from collections import Counter
+from collections.abc import Iterable, Sized
+
+from prometheus_client import REGISTRY, CollectorRegistry, Gauge
+
+from flota.base.background import TaskGroup
+from flota.manager.metrics.services import ServiceMetrics
+from flota.manager.store import Event, Store, WatchClosed
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.store_pb2 import StoreAction
+from flota.v1.types_pb2 import NodeState, TaskState
+
+# How the metrics call the states.
+_TASK_STATES: dict[int, str] = {number: name.removeprefix("TASK_STATE_").lower() for name, number in TaskState.items()}
+_NODE_STATES: dict[int, str] = {number: name.removeprefix("NODE_STATE_").lower() for name, number in NodeState.items()}
+
+
+class StoreMetrics:
+    """Gauges over the store, on every manager alike."""
+
+    def __init__(self, store: Store, registry: CollectorRegistry = REGISTRY) -> None:
+        self._store = store
+        self.tasks = Gauge("flota_manager_tasks", "Tasks by observed state.", ["state"], registry=registry)
+        self.nodes = Gauge("flota_manager_nodes", "Nodes by state.", ["state"], registry=registry)
+        plain = {word: f"{word.capitalize()}s in the store." for word in ("service", "network", "secret", "config")}
+        self.plain = {word: Gauge(f"flota_manager_{word}s", text, registry=registry) for word, text in plain.items()}
+        self._services = ServiceMetrics(store, registry)
+        self._clear()
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        async with TaskGroup() as group:
+            group.create_task(self._services.run())
+            group.create_task(self._follow())
+
+    async def _follow(self) -> None:
+        while True:
+            with self._store.watch("task", "node", *self.plain) as changes:
+                self._count()
+                try:
+                    async for events in changes:
+                        self._note(events)
+                except WatchClosed:
+                    continue
+
+    def _clear(self) -> None:
+        """Every state is there, also those that nothing is in."""
+        for gauge, states in ((self.tasks, _TASK_STATES), (self.nodes, _NODE_STATES)):
+            gauge.clear()
+            for name in states.values():
+                gauge.labels(name).set(0)
+
+    def _count(self) -> None:
+        self._clear()
+        for state, count in Counter(task.status.state for task in self._store.tasks).items():
+            self.tasks.labels(_TASK_STATES[state]).set(count)
+        for node_state, count in Counter(node.status.state for node in self._store.nodes).items():
+            self.nodes.labels(_NODE_STATES[node_state]).set(count)
+        tables: dict[str, Sized] = {
+            "service": self._store.services, "network": self._store.networks,
+            "secret": self._store.secrets, "config": self._store.configs,
+        }  # fmt: skip
+        for word, table in tables.items():
+            self.plain[word].set(len(table))
+        self._services.look_at_all()
+
+    def _note(self, events: Iterable[Event]) -> None:
+        """Take over one transaction's events, with one change of a gauge for all tasks that went the same way."""
+        tasks, nodes = Counter[int](), Counter[int]()
+        for event in events:
+            removed = event.kind == StoreAction.KIND_REMOVE
+            self._services.note(event.object)
+            if isinstance(event.object, Task | Node):
+                states = tasks if isinstance(event.object, Task) else nodes
+                if isinstance(event.old, Task | Node):
+                    states[event.old.status.state] -= 1
+                if not removed:
+                    states[event.object.status.state] += 1
+            elif event.kind == StoreAction.KIND_CREATE:
+                self.plain[event.word].inc()
+            elif removed:
+                self.plain[event.word].dec()
+        for gauge, names, moved in ((self.tasks, _TASK_STATES, tasks), (self.nodes, _NODE_STATES, nodes)):
+            for state, count in moved.items():
+                if count:
+                    gauge.labels(names[state]).inc(count)

@@ -1,0 +1,1 @@
+"""The nftables rules and IP forwarding of the node and its networks."""

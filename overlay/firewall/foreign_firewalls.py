@@ -1,0 +1,180 @@
+"""Exceptions for flota's networks in other firewalls of the node.
+
+A packet that one table accepts can still be dropped by another. Docker and ufw drop by default what is forwarded
+(iptables' FORWARD, IPv4 and IPv6, in nf_tables or in the older tables beside it), firewalld what comes from interfaces
+it does not know. There, and only there, packets to and from networks are let through: by a chain of ours in FORWARD, by
+the zone `trusted`.
+
+An administrator's rules in DOCKER-USER and of `ufw route` come first, and Docker's own rules decide about traffic to
+its containers. `repair` restores what a reload has removed.
+
+Blocking, for seconds if firewalld is busy: call it on a thread in the node's namespace that nothing else waits for.
+"""
+
+import logging
+import re
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall.rules import UPLINK_PREFIX
+from flota.overlay.kernel import libnftables
+
+log = logging.getLogger(__name__)
+
+CHAIN = "FLOTA-FORWARD"
+_JUMP = f"-A FORWARD -j {CHAIN}"
+# Where administrators have their say: ours comes after it.
+_THEIRS = ("-A FORWARD -j DOCKER-USER", "-A FORWARD -j ufw-before-forward", "-A FORWARD -j ufw6-before-forward")
+# What leads to containers of Docker is for its own chain to judge.
+_GUARDED = re.compile(r"^-A .*(?<!!) -o (\S+) .*-j DOCKER$", re.MULTILINE)
+_LIMIT = 20.0
+_ZONE = ("--zone=trusted", f"--{{}}-interface={UPLINK_PREFIX}+")
+
+
+class Tables(NamedTuple):
+    """One of the four places where FORWARD may be: the programs that speak to it, the kernel's list of tables."""
+
+    list: str
+    restore: str
+    # nf_tables: the family; else the file that names tables.
+    family: str
+    names: str
+
+
+_PLACES = (
+    Tables("iptables-nft", "iptables-nft-restore", "ip", ""),
+    Tables("ip6tables-nft", "ip6tables-nft-restore", "ip6", ""),
+    Tables("iptables-legacy", "iptables-legacy-restore", "", "ip_tables_names"),
+    Tables("ip6tables-legacy", "ip6tables-legacy-restore", "", "ip6_tables_names"),
+)
+
+
+def rules_to_add(listing: str) -> str:
+    """Commands for iptables-restore that let networks' packets through, as `iptables -S` shows the filter table; "" if
+    no firewall blocks them, or the exception exists. Pure.
+    """
+    lines = listing.splitlines()
+    forward = [line for line in lines if line.startswith("-A FORWARD ")]
+    others = [line for line in forward if line != _JUMP]
+    wanted = _rules(listing)
+    if "-P FORWARD ACCEPT" in lines and not others:
+        return ""
+    before = max((others.index(line) + 1 for line in _THEIRS if line in others), default=0)
+    is_after = forward.count(_JUMP) == 1 and forward.index(_JUMP) >= before
+    if is_after and [line for line in lines if line.startswith(f"-A {CHAIN} ")] == wanted:
+        return ""
+    gone = [f"-D FORWARD -j {CHAIN}"] * forward.count(_JUMP)
+    return _restored([f":{CHAIN} - [0:0]", *gone, *wanted, f"-I FORWARD {before + 1} -j {CHAIN}"])
+
+
+def rules_to_remove(listing: str) -> str:
+    """Commands that remove our exceptions; "" if there are none. Pure."""
+    lines = listing.splitlines()
+    if f"-N {CHAIN}" not in lines:
+        return ""
+    return _restored([f":{CHAIN} - [0:0]", *[f"-D FORWARD -j {CHAIN}"] * lines.count(_JUMP), f"-X {CHAIN}"])
+
+
+def _rules(listing: str) -> list[str]:
+    """As `iptables -S` prints them."""
+    guarded = sorted(set(_GUARDED.findall(listing)))
+    return [
+        f"-A {CHAIN} -o {UPLINK_PREFIX}+ -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -j ACCEPT",
+        *(f"-A {CHAIN} -i {UPLINK_PREFIX}+ -o {name} -j RETURN" for name in guarded),
+        f"-A {CHAIN} -i {UPLINK_PREFIX}+ -j ACCEPT",
+    ]
+
+
+def _restored(lines: list[str]) -> str:
+    return "".join(f"{line}\n" for line in ("*filter", *lines, "COMMIT"))
+
+
+class FirewallExceptions:
+    """Owned by the node's NodeNamespace. May be called from several threads."""
+
+    def __init__(self) -> None:
+        # Whether there are networks that need it.
+        self.is_wanted = False
+        self._lock = threading.Lock()
+        # Failures that were logged, so that each is logged once.
+        self._refused: set[str] = set()
+
+    def repair(self) -> None:
+        """Add missing exceptions. Failures are logged: `flota doctor` says what to do."""
+        with self._lock:
+            if self.is_wanted:
+                self._repair()
+
+    def _repair(self) -> None:
+        for place, listing in _listings():
+            self._restore(place, rules_to_add(listing))
+        if (there := _firewalld()) is not None and UPLINK_PREFIX not in there:
+            self._change_firewalld("add")
+
+    def repair_legacy(self) -> None:
+        """The same for the legacy tables, for whose changes the kernel sends no notification."""
+        with self._lock:
+            for place, listing in _listings(legacy=True) if self.is_wanted else ():
+                self._restore(place, rules_to_add(listing))
+
+    def end(self) -> None:
+        """Take it away."""
+        self.is_wanted = False
+        with self._lock:
+            for place, listing in _listings():
+                self._restore(place, rules_to_remove(listing))
+            if UPLINK_PREFIX in (_firewalld() or ""):
+                self._change_firewalld("remove")
+
+    def _restore(self, place: Tables, commands: str) -> None:
+        if commands:
+            self._run([place.restore, "--noflush", "--wait", "5"], commands)
+
+    def _change_firewalld(self, what: str) -> None:
+        self._run(["firewall-cmd", *(word.format(what) for word in _ZONE)])
+
+    def _run(self, command: list[str], commands: str = "") -> None:
+        _, error = run(command, commands)
+        if not error:
+            self._refused.discard(command[0])
+        elif command[0] not in self._refused:
+            self._refused.add(command[0])
+            log.warning("%s may block networks' traffic: %s (see flota doctor)", command[0], error)
+
+
+def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:
+    """The filter tables that there are; looking at one that is not there would make it."""
+    tables = "" if legacy else libnftables.load("list tables")
+    for place in _PLACES:
+        if place.names:
+            names = Path("/proc/thread-self/net") / place.names
+            there = names.exists() and "filter" in names.read_text().split()
+        else:
+            there = f"table {place.family} filter\n" in tables
+        if there:
+            listing, error = run([place.list, "-S"])
+            if not error:
+                yield place, listing
+
+
+def _firewalld() -> str | None:
+    """Which interfaces firewalld knows, if it is there and decides in nf_tables."""
+    try:
+        return libnftables.load("list chain inet firewalld filter_FORWARD_ZONES")
+    except KernelRefused:
+        return None
+
+
+def run(command: list[str], said: str = "") -> tuple[str, str]:
+    """What a program prints, and its last word if it failed."""
+    try:
+        done = subprocess.run(command, input=said, capture_output=True, text=True, timeout=_LIMIT, check=False)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return "", str(error)
+    if done.returncode:
+        return "", (done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1]
+    return done.stdout, ""

@@ -1,0 +1,109 @@
+"""IP forwarding of the node, limited to flota's networks.
+
+Networks need it (`ip_forward`, and IPv6's `forwarding`). Where it was off before, turning it on must not make a router
+of a machine with two networks: a table drops packets between the machine's own interfaces, for as long as the node
+forwards because of flota. Interfaces that other programs make afterwards (docker0, virbr0, a VPN's) are exempt: those
+programs want forwarding.
+
+RUN/forwarding stores what was turned on, for the next worker. Blocking: call it on the overlay's kernel thread.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from flota.overlay.firewall import rules as firewall
+from flota.overlay.kernel import libnftables, namespaces
+from flota.overlay.kernel.netlink import Interface, RouteSocket
+
+_SETTINGS = {4: "ipv4.ip_forward", 6: "ipv6.conf.all.forwarding"}
+_RUNNING = 0x40  # IFF_RUNNING
+_INTERFACES = Path("/sys/class/net")
+_OWN_KINDS = re.compile(r"^DEVTYPE=(vlan|bond|wlan)$", re.MULTILINE)
+
+
+class Router:
+    """Owned by the node's NodeNamespace."""
+
+    def __init__(self, run_directory: Path) -> None:
+        self._file = run_directory / "forwarding"
+        # IP versions that are forwarded because of flota, and the interfaces between which packets are dropped.
+        self._versions: set[int] = set()
+        self._outside: set[str] = set()
+        # All that were there when it began.
+        self._before: set[str] = set()
+        self._wanted: set[int] = set()
+        # Interfaces that were looked at.
+        self._checked: set[str] = set()
+        with suppress(FileNotFoundError, ValueError):
+            kept = json.loads(self._file.read_text())
+            self._versions, self._outside, self._before = (set(kept[key]) for key in ("versions", "outside", "before"))
+
+    def forward(self, version: int) -> None:
+        """Turn on forwarding for an IP version. Raises KernelRefused."""
+        self._wanted.add(version)
+        if namespaces.sysctl(_SETTINGS[version]) != "0":
+            return
+        links = _links()
+        if not self._versions:
+            self._before = set(links)
+        self._versions.add(version)
+        # Through these the machine is on its own networks.
+        self._outside |= {name for name, link in links.items() if link.flags & _RUNNING or _is_own_interface(name)}
+        self._load_gate()
+        if version == 6:
+            namespaces.keep_router_advertisements()
+        namespaces.set_sysctl(_SETTINGS[version], "1")
+
+    def repair(self, links: Mapping[str, Interface]) -> None:
+        """Restore what other programs removed, and cover the machine's new interfaces. Raises KernelRefused."""
+        for version in self._wanted:
+            self.forward(version)
+        new = links.keys() - self._checked
+        self._checked = set(links)
+        own = set(filter(_is_own_interface, new)) - self._outside
+        if self._versions and own:
+            self._outside |= own
+            self._load_gate()
+
+    def repair_rules(self) -> None:
+        """The same for the rules."""
+        if self._versions and firewall.GATE not in libnftables.load("list tables inet"):
+            self._load_gate()
+
+    def end(self) -> None:
+        """Networks no longer need it: restore the previous setting, unless other programs rely on forwarding now."""
+        self._wanted.clear()
+        if not self._versions or _links().keys() - self._outside - self._before:
+            return
+        for version in self._versions:
+            namespaces.set_sysctl(_SETTINGS[version], "0")
+        libnftables.load(firewall.remove_table(firewall.GATE))
+        for known in (self._versions, self._outside, self._before):
+            known.clear()
+        self._file.unlink(missing_ok=True)
+
+    def _load_gate(self) -> None:
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        kept: dict[str, set[Any]] = {"versions": self._versions, "outside": self._outside, "before": self._before}
+        self._file.write_text(json.dumps({key: sorted(value) for key, value in kept.items()}))
+        libnftables.load(firewall.gate_rules(self._versions, self._outside))
+
+
+def _links() -> dict[str, Interface]:
+    """Interfaces of the node but for lo and networks' uplinks."""
+    with RouteSocket() as routes:
+        links = routes.interfaces()
+    return {name: link for name, link in links.items() if name != "lo" and not name.startswith(firewall.UPLINK_PREFIX)}
+
+
+def _is_own_interface(name: str) -> bool:
+    """Whether an interface is a device, a VLAN or a bond."""
+    interface = _INTERFACES / name
+    try:
+        return (interface / "device").exists() or bool(_OWN_KINDS.search((interface / "uevent").read_text()))
+    except OSError:
+        return False

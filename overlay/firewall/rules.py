@@ -1,0 +1,207 @@
+"""The nftables rules of the node and of networks, as text for libnftables.load.
+
+Our tables are named `flota`, and rules of others are never touched: `inet flota` in the node's namespace, `inet flota`
+in each network's, `ip flota` in each task's (load_balancing/rules.py). The rules here never change while a table lives;
+what does are maps, filled by ingress/rules.py, and sets. Loading them again over themselves is harmless.
+"""
+
+import re
+from collections.abc import Iterable
+
+from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
+
+# How names of networks' uplinks begin (addresses.uplink_name).
+UPLINK_PREFIX = "fl-"
+GATE = "flota-gate"
+_MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
+
+
+def node_rules(port: int = 4789) -> str:
+    """For the node's namespace. `fl-*` are uplinks (addresses.uplink_name). `local` and `local6` have ports that are
+    reached by one address of the node only.
+
+    VXLAN (UDP `port`) accepts frames from any sender: those for our networks (`identifiers`, 12 bytes after the
+    beginning of UDP's header) are let in from `peers` only. Others, such as Docker's swarm, may have networks on that
+    port, too.
+
+    Networks never reach each other through the node, but a task may use a published port. What comes from 127.0.0.1,
+    or from another network's uplink, gets the uplink's address: replies to any other address could not return.
+    """
+    return f"""
+table inet flota {{
+    map published {{ type inet_proto . inet_service : ipv4_addr; }}
+    map local {{ type inet_proto . inet_service . ipv4_addr : ipv4_addr . inet_service; }}
+    map local6 {{ type inet_proto . inet_service . ipv6_addr : ipv6_addr . inet_service; }}
+    map published6 {{ type inet_proto . inet_service : ipv6_addr; }}
+    set identifiers {{ typeof @th,96,24; }}
+    set peers {{ type ipv4_addr; }}
+    set peers6 {{ type ipv6_addr; }}
+    chain input {{ type filter hook input priority filter; policy accept; }}
+    chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
+    chain output {{ type nat hook output priority -100; policy accept; }}
+    chain forward {{ type filter hook forward priority filter; policy accept; }}
+    chain postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
+}}
+flush chain inet flota input
+flush chain inet flota prerouting
+flush chain inet flota output
+flush chain inet flota forward
+flush chain inet flota postrouting
+table inet flota {{
+    chain input {{
+        meta nfproto ipv4 udp dport {port} @th,96,24 @identifiers ip saddr != @peers drop
+        meta nfproto ipv6 udp dport {port} @th,96,24 @identifiers ip6 saddr != @peers6 drop
+    }}
+    chain prerouting {{
+        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport . ip daddr map @local
+        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
+        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @published
+        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+    }}
+    chain output {{
+        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport . ip daddr map @local
+        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
+        meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @published
+        meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
+    }}
+    chain forward {{
+        oifname "fl-*" ct status dnat accept
+        iifname "fl-*" oifname "fl-*" drop
+        oifname "fl-*" ct state established,related accept
+        oifname "fl-*" drop
+    }}
+    chain postrouting {{
+        ip saddr {{ 127.0.0.0/8, {UPLINK_RANGE} }} oifname "fl-*" masquerade
+        ip saddr {UPLINK_RANGE} masquerade
+        ip6 saddr {{ ::1, {UPLINK_RANGE_IPV6} }} oifname "fl-*" masquerade
+        ip6 saddr {UPLINK_RANGE_IPV6} masquerade
+    }}
+}}
+"""
+
+
+def known_peers(identifiers: Iterable[int], peers: Iterable[str]) -> str:
+    """Let frames for networks with these VXLAN identifiers in from these addresses, and from no others."""
+    addresses = sorted(peers)
+    elements = {
+        "identifiers": [f"{identifier:#x}" for identifier in sorted(identifiers)],
+        "peers": [address for address in addresses if version_of(address) == 4],
+        "peers6": [address for address in addresses if version_of(address) == 6],
+    }
+    lines = [f"flush set inet flota {name}" for name in elements]
+    lines += [f"add element inet flota {name} {{ {', '.join(row)} }}" for name, row in elements.items() if row]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def without_maps(listing: str) -> str:
+    """What a listing of a table shows, but for what is in its maps."""
+    return _MAP.sub(r"\tmap \1", listing)
+
+
+def gate_rules(versions: Iterable[int], outside: Iterable[str]) -> str:
+    """Nothing of these IP versions passes from one of the interfaces `outside` to one of them (router.py)."""
+    protocols = ", ".join(f"ipv{version}" for version in sorted(versions))
+    interfaces = ", ".join(f'"{name}"' for name in sorted(outside))
+    elements = f"elements = {{ {interfaces} }}" if interfaces else ""
+    return f"""{remove_table(GATE)}
+table inet {GATE} {{
+    set outside {{ type ifname; {elements}; }}
+    chain forward {{
+        type filter hook forward priority filter; policy accept;
+        meta nfproto {{ {protocols} }} iifname @outside oifname @outside drop
+    }}
+}}
+"""
+
+
+def network_rules() -> str:
+    """For a network's namespace: what leaves it does so under the address of its end of the uplink.
+
+    `entries` are the nodes through which connections may come in over VXLAN (ingress network): the node's MAC gives
+    the connection a mark, and replies are routed by it (segment.py). Each is also a zone of connection tracking, for
+    the uplink only: a client may use one source port through several nodes, and where such connections meet at one
+    task the kernel then sees that they are two, and gives the second another port.
+    """
+    return """
+table inet flota {
+    map published { type inet_proto . inet_service : verdict; }
+    map entries { type ether_addr : mark; }
+    map zones { typeof ether saddr : ct zone; }
+    chain zones { type filter hook prerouting priority raw; policy accept; }
+    chain marks { type filter hook prerouting priority mangle; policy accept; }
+    chain prerouting { type nat hook prerouting priority dstnat; policy accept; }
+    chain postrouting { type nat hook postrouting priority srcnat; policy accept; }
+}
+flush chain inet flota zones
+flush chain inet flota marks
+flush chain inet flota prerouting
+flush chain inet flota postrouting
+table inet flota {
+    chain zones {
+        iifname "br0" ct original zone set ether saddr map @zones
+    }
+    chain marks {
+        iifname "br0" ct state new ct mark set ether saddr map @entries
+        iifname "br0" ct direction reply ct mark != 0 meta mark set ct mark
+    }
+    chain prerouting {
+        iifname "out0" meta l4proto . th dport vmap @published
+    }
+    chain postrouting {
+        oifname "out0" masquerade
+    }
+}
+"""
+
+
+def inner_rules(near: str) -> str:
+    """For the ingress network's namespace: connections that a program there makes to tasks.
+
+    They get the address of the node's end of the uplink (`near`). The namespace's own, such as the gateway's, belong
+    to every other node's namespace, too: tasks there would answer their own node.
+    """
+    return f"""{remove_table("flota-inner")}
+table inet flota-inner {{
+    chain postrouting {{
+        type nat hook postrouting priority srcnat; policy accept;
+        oifname "br0" meta nfproto ipv4 fib saddr type local snat ip to {near}
+    }}
+}}
+"""
+
+
+def entries(marks: dict[str, int]) -> str:
+    """Make the nodes' MACs and their marks be `marks`. A zone is the mark's lower half (it must fit into 16 bits)."""
+    lines = ["flush map inet flota entries", "flush map inet flota zones"]
+    if marks:
+        elements = ", ".join(f"{mac} : {mark:#x}" for mac, mark in sorted(marks.items()))
+        zones = ", ".join(f"{mac} : {mark & 0xFFFF}" for mac, mark in sorted(marks.items()))
+        lines += [
+            f"add element inet flota entries {{ {elements} }}",
+            f"add element inet flota zones {{ {zones} }}",
+        ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def remove_table(name: str = "flota") -> str:
+    """Removes a table of ours, if it is there."""
+    return f"table inet {name} {{}}\ndelete table inet {name}\n"
+
+
+def closing_rules() -> str:
+    """For the namespace of a task that was told to stop: a new connection to a port that its program has closed is
+    dropped instead of refused.
+
+    New connections no longer go to this task, but a SYN may still be on its way, or be retransmitted by a client that
+    had no answer within a second. When it is dropped, the client retransmits it, and it goes to another task, because
+    the conntrack entry for this one is deleted. (A refusal of a connection is the one reset that has the sequence
+    number 0: RFC 9293, 3.10.7.1.)
+    """
+    return """
+table inet flota-closing {
+    chain output {
+        type filter hook output priority filter; policy accept;
+        oifname != "lo" tcp flags & (rst | ack) == rst | ack tcp sequence 0 drop
+    }
+}
+"""

@@ -1,0 +1,1 @@
+"""Traffic from outside: published ports, the PROXY protocol, floating addresses."""

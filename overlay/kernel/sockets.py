@@ -1,0 +1,54 @@
+"""TCP sockets of a namespace: unsent data and listeners.
+
+After a program has ended, the kernel still sends its buffered data and closes its connections in order, for as long as
+the namespace exists. So the namespace must stay until then: else the client never gets the rest of a response, and
+waits for it forever.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from flota.base import small_files
+
+_NET = Path("/proc/thread-self/net")
+# Each takes a millisecond, for the kernel goes through the sockets of all namespaces; the counts take nothing.
+_TABLES = ("tcp", "tcp6")
+_COUNTS = ("sockstat", "sockstat6")
+# include/net/tcp_states.h. Connections whose end the other side has not acknowledged: FIN_WAIT1, LAST_ACK, CLOSING.
+_UNACKNOWLEDGED = ("04", "09", "0B")
+_LISTEN = "0A"
+# How 127.0.0.0/8 and ::1 end in /proc/net/tcp and tcp6, in this machine's byte order.
+_LOOPBACK = ("7F", "00000000000000000000000001000000")
+
+
+def has_unacknowledged_data() -> bool:
+    """Whether the calling thread's namespace still has unacknowledged data or FINs. Raises OSError."""
+    return _count() > 0 and any(state in _UNACKNOWLEDGED for _, state in _sockets())
+
+
+def has_listener(own: int) -> bool:
+    """Whether a program in the calling thread's namespace listens for connections from outside.
+
+    `own`: how many sockets are certainly flota's. Raises OSError.
+    """
+    return _count() > own and any(state == _LISTEN and not at.endswith(_LOOPBACK) for at, state in _sockets())
+
+
+def _count() -> int:
+    """TCP sockets in use (proc(5): "TCP: inuse 1 orphan 0 …", "TCP6: inuse 0")."""
+    found = 0
+    for name in _COUNTS:
+        # Without IPv6 the second one is not there.
+        with suppress(FileNotFoundError):
+            found += int(small_files.read(f"{_NET}/{name}").partition(b"TCP")[2].split(None, 3)[2])
+    return found
+
+
+def _sockets() -> Iterator[tuple[str, str]]:
+    """Local address and state of each."""
+    for name in _TABLES:
+        if (_NET / name).exists():
+            for line in (_NET / name).read_text().splitlines()[1:]:
+                _, local, _, state, *_ = line.split()
+                yield local.partition(":")[0], state

@@ -1,0 +1,121 @@
+"""The rules of load_balancing/rules.py as messages to the kernel. Pure.
+
+In a table `flota` for each IP version, the map `services` leads from a virtual address to its chain, whose rule chooses
+a task. Connections to those in the set `addresses` that no rule has translated are refused:
+
+    table ip flota {
+        map services { type ipv4_addr : verdict; }
+        set addresses { type ipv4_addr; }
+        chain output {
+            type nat hook output priority -100; policy accept;
+            ip daddr 127.0.0.11 udp dport 53 dnat to 127.0.0.11:61053
+            ip daddr 127.0.0.11 tcp dport 53 dnat to 127.0.0.11:61053
+            ip daddr vmap @services
+        }
+        chain refuse {
+            type filter hook output priority filter; policy accept;
+            ct state established accept
+            ip daddr @addresses meta l4proto tcp reject with tcp reset
+            ip daddr @addresses reject with icmp type host-unreachable
+        }
+    }
+
+The first two rules lead to the task's DNS server: programs query 127.0.0.11 at port 53, and it listens on another port,
+so that a container can run its own DNS server.
+"""
+
+import socket
+from collections.abc import Iterable, Iterator
+from functools import cache, lru_cache
+
+from flota.overlay.kernel import nft_messages as nft
+from flota.overlay.load_balancing.rules import CHAIN, ROW, Command, Do
+
+_SERVICES, _ADDRESSES = "services", "addresses"
+_OUTPUT, _REFUSE = "output", "refuse"
+# The kernel numbers those that belong to a rule.
+_ANONYMOUS_ROW = "__map%d"
+
+
+@cache
+def new_table(version: int, resolver: str = "", port: int = 0) -> tuple[bytes, ...]:
+    """The table above, without virtual addresses; the `resolver` listens at `port`."""
+    protocols = (socket.IPPROTO_UDP, socket.IPPROTO_TCP) if resolver else ()
+    return (
+        nft.new_table(version),
+        nft.new_address_set(version, _SERVICES, to_verdicts=True),
+        nft.new_address_set(version, _ADDRESSES),
+        nft.new_chain(version, _OUTPUT, "nat", -100),
+        nft.new_chain(version, _REFUSE, "filter", 0),
+        *(nft.new_rule(version, _OUTPUT, nft.to_other_port(one, resolver, 53, port)) for one in protocols),
+        nft.new_rule(version, _OUTPUT, nft.by_destination(version, _SERVICES)),
+        nft.new_rule(version, _REFUSE, nft.accept_established()),
+        nft.new_rule(version, _REFUSE, nft.refuse(version, _ADDRESSES, with_reset=True)),
+        nft.new_rule(version, _REFUSE, nft.refuse(version, _ADDRESSES, with_reset=False)),
+    )
+
+
+def messages(commands: Iterable[Command]) -> Iterator[bytes]:
+    """Those that carry out `commands`."""
+    for number, (do, address, tasks, length) in enumerate(commands, 1):
+        version, _, row = _names(address)
+        if do is Do.FILL_PLACES:
+            yield from nft.add_to_row(version, row, tasks)
+        elif do is Do.CLEAR_PLACES:
+            yield from nft.remove_from_row(version, row, tasks)
+        elif do is Do.SET_RULE and len(tasks) > 1:
+            flush, new_row, rule = _rule_with_row(address, len(tasks), number)
+            yield flush
+            yield new_row
+            yield from nft.add_to_row(version, _ANONYMOUS_ROW, tasks, number)
+            yield rule
+        else:
+            yield from _constant(do, address, tasks.get(0, ""), length)
+
+
+def _names(address: str) -> tuple[int, str, str]:
+    """IP version of a virtual address, and the names of its chain and its row, which have no colons."""
+    name = address.replace(":", "-")
+    return 6 if ":" in address else 4, CHAIN + name, ROW + name
+
+
+# Every task of a node is sent the following, when one comes or goes.
+@lru_cache(maxsize=1024)
+def _rule_with_row(address: str, length: int, number: int) -> tuple[bytes, bytes, bytes]:
+    """A new rule, and the map that belongs to it: its `number` is unique in the transaction."""
+    version, chain, _ = _names(address)
+    turn = nft.in_turn(version, length, _ANONYMOUS_ROW, number)
+    new_row = nft.new_row(version, _ANONYMOUS_ROW, number, length)
+    return nft.flush_chain(version, chain), new_row, nft.new_rule(version, chain, turn)
+
+
+@lru_cache(maxsize=1024)
+def _constant(do: Do, address: str, task: str, length: int) -> tuple[bytes, ...]:
+    version, chain, row = _names(address)
+    match do:
+        case Do.ADD:
+            return (
+                nft.new_chain(version, chain),
+                *nft.add_address(version, _SERVICES, address, chain),
+                *nft.add_address(version, _ADDRESSES, address),
+            )
+        case Do.REMOVE:
+            return (
+                *nft.remove_address(version, _SERVICES, address),
+                *nft.remove_address(version, _ADDRESSES, address),
+                nft.flush_chain(version, chain),
+                nft.remove_chain(version, chain),
+            )
+        case Do.SET_RULE:
+            rule = (nft.new_rule(version, chain, nft.to_task(version, task)),) if task else ()
+            return nft.flush_chain(version, chain), *rule
+        case Do.SET_RULE_FOR_ROW:
+            rule = (nft.new_rule(version, chain, nft.in_turn(version, length, row)),) if length else ()
+            return nft.flush_chain(version, chain), *rule
+        case Do.ADD_ROW:
+            return (nft.new_row(version, row),)
+        case Do.CLEAR_ROW:
+            return (nft.flush_set(version, row),)
+        case _:
+            assert do is Do.REMOVE_ROW
+            return (nft.remove_set(version, row),)

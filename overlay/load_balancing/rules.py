@@ -1,0 +1,205 @@
+"""Load balancing of virtual addresses: the tasks behind each, and how the rules change that spread connections. Pure.
+
+The rules (load_balancing/messages.py) live in the namespace of the task that connects: a new connection to a service's
+virtual address is sent, in turn, to the address of one of its ready tasks; conntrack keeps it there. There is no proxy
+between the two tasks, and the server sees the client task's own address. Connections to an address without a ready task
+are refused at once. Established connections do not pass these rules again, so a stopping task is first removed from
+them and then finishes its open connections.
+
+A service with many tasks has an nftables map, of which only the changed elements are sent: else every task's namespace
+on the network would load the whole list whenever one task of the service comes or goes. Few tasks are listed in the
+rule itself.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Set
+from enum import Enum, auto
+from itertools import zip_longest
+from random import Random
+from typing import NamedTuple
+
+from flota.overlay.dns.names import virtual_addresses
+from flota.overlay.load_balancing import sticky as sticky_tasks
+from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
+from flota.v1.types_pb2 import Balance as Way
+
+# Virtual address → addresses of ready tasks.
+Balance = dict[str, tuple[str, ...]]
+
+# Virtual address → its tasks' addresses by their places in the kernel's map, for those that have a map.
+Rows = dict[str, tuple[str, ...]]
+# Of a map whose places an earlier process knew.
+_UNKNOWN = ("?",)
+
+# What the names of chains and of maps begin with; the rest is the virtual address.
+CHAIN, ROW = "vip_", "row_"
+# So many tasks have a map. It stays, however few they become.
+_MANY = 50
+
+
+class Do(Enum):
+    """Something done to a virtual address. Connections to it are refused while it has no rule."""
+
+    ADD = auto()
+    REMOVE = auto()
+    # The rule sends connections to `tasks` in turn, or to the first `length` places of the row.
+    SET_RULE = auto()
+    SET_RULE_FOR_ROW = auto()
+    ADD_ROW = auto()
+    CLEAR_ROW = auto()
+    REMOVE_ROW = auto()
+    # `tasks` by their places.
+    FILL_PLACES = auto()
+    CLEAR_PLACES = auto()
+
+
+class Command(NamedTuple):
+    """One step of a change of the rules."""
+
+    do: Do
+    address: str
+    tasks: Mapping[int, str] = {}
+    length: int = 0
+
+
+def wanted(services: Iterable[NetworkService], peers: Iterable[NetworkPeer], node_id: str = "") -> Balance:
+    """What stands behind the virtual addresses of one network, for tasks of the node `node_id`."""
+    result: Balance = {}
+    behind: dict[str, tuple[str, ...]] = {}
+    near: set[str] = set()
+    for service in services:
+        if service.balance == Way.BALANCE_SAME_NODE:
+            near.add(service.service_id)
+        if addresses := virtual_addresses(service):
+            behind[service.service_id] = addresses
+            result |= dict.fromkeys(addresses, ())
+    ready: dict[tuple[str, int], list[str]] = {}
+    for peer in chosen(peers, near, node_id):
+        if peer.service_id in behind:
+            for address in peer.addresses:
+                ready.setdefault((peer.service_id, _version(address)), []).append(address.partition("/")[0])
+    for service_id, virtuals in behind.items():
+        for virtual in virtuals:
+            result[virtual] = tuple(sorted(ready.get((service_id, _version(virtual)), ())))
+    return result
+
+
+def chosen(peers: Iterable[NetworkPeer], near: Set[str], node_id: str) -> Iterator[NetworkPeer]:
+    """The ready ones; of services that are in `near` only those of this node, if it has any."""
+    ready = [peer for peer in peers if peer.ready]
+    here = {peer.service_id for peer in ready if peer.node_id == node_id} & near if near else near
+    return (peer for peer in ready if peer.service_id not in here or peer.node_id == node_id)
+
+
+def sticky_addresses(services: Iterable[NetworkService]) -> set[str]:
+    """Virtual addresses behind which each client has one task."""
+    these = (service for service in services if service.balance == Way.BALANCE_STICKY)
+    return {address for service in these for address in virtual_addresses(service)}
+
+
+def for_client(client: str, balance: Mapping[str, tuple[str, ...]], sticky: Set[str]) -> Balance:
+    """`balance` as one task has it: `client` is its name."""
+    if not sticky:
+        return dict(balance)
+    return {
+        address: (sticky_tasks.task_of(client, behind),) if behind and address in sticky else behind
+        for address, behind in balance.items()
+    }
+
+
+def needs_ipv6(balance: Balance) -> bool:
+    return any(":" in address for address in balance)
+
+
+def change(
+    old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, ...]], rows: Rows, random: Random
+) -> tuple[list[Command], Rows]:
+    """What leads from `old` to `new`, as one transaction, and what becomes of `rows` by it.
+
+    Every task begins at another place of the row (`random`), or all first connections would go to one task.
+    """
+    commands: list[Command] = []
+    rows = dict(rows)
+    for address in sorted(old.keys() - new.keys()):
+        commands.append(Command(Do.REMOVE, address))
+        if rows.pop(address, None) is not None:
+            commands.append(Command(Do.REMOVE_ROW, address))
+    for address in sorted(new):
+        if old.get(address) == new[address]:
+            continue
+        if address not in old:
+            commands.append(Command(Do.ADD, address))
+        if address in rows or len(new[address]) >= _MANY:
+            before, rows[address] = rows.get(address), follow(rows.get(address, ()), new[address], random)
+            commands += _row_change(address, before, rows[address])
+            if before is None or before == _UNKNOWN or len(before) != len(rows[address]):
+                commands.append(Command(Do.SET_RULE_FOR_ROW, address, length=len(rows[address])))
+        elif new[address] or address in old:
+            commands.append(Command(Do.SET_RULE, address, _places(new[address], random)))
+    return commands, rows
+
+
+def follow(row: tuple[str, ...], wanted: Iterable[str], random: Random) -> tuple[str, ...]:
+    """A row of just those `wanted`, in which as many as can be have the places that they had in `row`."""
+    these = dict.fromkeys(wanted)
+    there = set(row)
+    fresh = [one for one in these if one not in there]
+    start = random.randrange(len(fresh)) if fresh else 0
+    result = [one if one in these else "" for one in row[: len(these)]]
+    result += [""] * (len(these) - len(result))
+    spare = [one for one in row[len(these) :] if one in these] + fresh[start:] + fresh[:start]
+    for place, one in enumerate(result):
+        result[place] = one or spare.pop()
+    if result and len(result) != len(row):
+        # Its rule changes now, and begins with the first task.
+        other = random.randrange(len(result))
+        result[0], result[other] = result[other], result[0]
+    return tuple(result)
+
+
+def _row_change(address: str, before: tuple[str, ...] | None, after: tuple[str, ...]) -> Iterator[Command]:
+    """What brings the map of a virtual address from `before` (None: there is none) to `after`."""
+    if before is None:
+        yield Command(Do.ADD_ROW, address)
+    elif before == _UNKNOWN:
+        yield Command(Do.CLEAR_ROW, address)
+    old = () if before is None or before == _UNKNOWN else before
+    changed = [place for place, (one, other) in enumerate(zip_longest(old, after)) if one != other]
+    if gone := {place: old[place] for place in changed if place < len(old)}:
+        yield Command(Do.CLEAR_PLACES, address, gone)
+    if put := {place: after[place] for place in changed if place < len(after)}:
+        yield Command(Do.FILL_PLACES, address, put)
+
+
+def _places(addresses: tuple[str, ...], random: Random) -> dict[int, str]:
+    start = random.randrange(len(addresses)) if addresses else 0
+    return dict(enumerate(addresses[start:] + addresses[:start]))
+
+
+def only_grows(old: Mapping[str, tuple[str, ...]], new: Mapping[str, tuple[str, ...]]) -> bool:
+    """Whether `old` is still correct, and `new` only adds tasks."""
+    return old.keys() == new.keys() and all(
+        behind == new[address] or (behind and set(behind) <= set(new[address])) for address, behind in old.items()
+    )
+
+
+def without(old: Balance, wanted: Balance) -> Balance | None:
+    """`old` without the tasks that are no longer wanted: nothing has to be ready for that.
+
+    None if no task would be left although others are about to be ready: both changes must be made at once.
+    """
+    stay = {address: frozenset(wanted.get(address, ())) for address in old}
+    rest = {address: tuple(filter(stay[address].__contains__, behind)) for address, behind in old.items()}
+    return rest if all(behind or not wanted.get(address) for address, behind in rest.items()) else None
+
+
+def loaded(listing: str) -> tuple[Balance, Rows]:
+    """Virtual addresses that a listing of a table shows, with unknown tasks behind them (equal to none wanted)."""
+    found: dict[str, list[str]] = {CHAIN: [], ROW: []}
+    for kind, name in re.findall(rf"(?:chain|map) ({CHAIN}|{ROW})([0-9a-f.-]+) ", listing):
+        found[kind].append(name.replace("-", ":"))
+    return dict.fromkeys(found[CHAIN], _UNKNOWN), dict.fromkeys(found[ROW], _UNKNOWN)
+
+
+def _version(address: str) -> int:
+    return 6 if ":" in address else 4

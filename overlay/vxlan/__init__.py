@@ -1,0 +1,1 @@
+"""VXLAN segments: one namespace, bridge and forwarding table for each network of a node."""

@@ -1,0 +1,135 @@
+"""Applies the entries of forwarding.py to the kernel: one network's FDB, neighbour table and return routes.
+
+Blocking: belongs on the overlay's kernel thread.
+"""
+
+import socket
+from pathlib import Path
+
+from flota.overlay.addresses import hop_of_mark, node_hop, node_mac, node_mark
+from flota.overlay.firewall import rules as firewall
+from flota.overlay.kernel import libnftables, namespaces, netlink
+from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal
+from flota.overlay.kernel.netlink import Message, RouteSocket
+from flota.overlay.vxlan.forwarding import Forwarding, ForwardingChange, difference
+
+_PERMANENT, _STATIC = 0x80, 0x42  # NUD_PERMANENT; NUD_NOARP | NUD_REACHABLE
+_SELF, _MASTER = 0x02, 0x04  # NTF_SELF: VXLAN's own table; NTF_MASTER: the bridge's
+
+
+class Entries:
+    """Owned by one Segment, which says what indexes its devices have and which IP versions the network."""
+
+    def __init__(self, path: Path, home: int, routes: RouteSocket) -> None:
+        self.bridge = 0
+        self.vxlan = 0
+        self.versions: tuple[int, ...] = (4,)
+        self._path = path
+        self._home = home
+        self._routes = routes
+        self._programmed = Forwarding()
+        # None: an earlier process made them, so they are unknown.
+        self._wanted: Forwarding | None = None
+        # The last state that `program` applied.
+        self._done: Forwarding | None = None
+
+    @property
+    def endpoints(self) -> set[str]:
+        """Where VXLAN packets go to."""
+        return set(self._programmed.endpoints.values())
+
+    def find(self) -> None:
+        """Take over the kernel's entries."""
+        self._programmed = self._read()
+
+    def repair(self) -> None:
+        """Restore what other programs removed. Raises KernelRefused."""
+        if self._wanted is None:
+            return
+        self._programmed = self._read()
+        self.program(self._wanted)
+        self._routes.send(message for vtep in self._wanted.entries for message in self._way_back(vtep))
+
+    def program(self, wanted: Forwarding) -> None:
+        """Make the kernel's entries match `wanted`. After a refused one the rest are still applied."""
+        if wanted is self._done:
+            return
+        self._done = None
+        self._wanted = Forwarding(dict(wanted.endpoints), dict(wanted.neighbours), wanted.entries)
+        change = difference(self._programmed, wanted)
+        if not change:
+            self._done = wanted
+            return
+        # Stored only once the kernel accepted all of it: after a refusal the next call reads the kernel's entries.
+        try:
+            self._routes.send(self._messages(change))
+        except BaseException:
+            self._programmed = self._read()
+            raise
+        if change.put_entries or change.drop_entries:
+            self.mark()
+        self._programmed = self._wanted
+        self._done = wanted
+
+    def mark(self) -> None:
+        """Have the rules that mark connections by the node they came in through."""
+        nodes = self._wanted.entries if self._wanted is not None else self._programmed.entries
+        with namespaces.entered(self._path, self._home):
+            libnftables.load(firewall.entries({node_mac(vtep): node_mark(vtep) for vtep in nodes}))
+
+    def _messages(self, change: ForwardingChange) -> list[Message]:
+        messages = []
+        for mac, vtep in change.drop_endpoints:
+            messages += [self._forget_endpoint(mac, vtep, _MASTER), self._forget_endpoint(mac, vtep, _SELF)]
+        messages += [self._forget_neighbour(address) for address in change.drop_neighbours]
+        messages += [
+            mark_rule_removal(node_mark(vtep), version) for vtep in change.drop_entries for version in self.versions
+        ]
+        messages += [
+            netlink.put_neighbour(
+                f"forwarding entry {mac} → {vtep}", socket.AF_BRIDGE, self.vxlan, _STATIC, mac, vtep, _SELF | _MASTER
+            )
+            for mac, vtep in change.put_endpoints
+        ]
+        messages += [
+            netlink.put_neighbour(
+                f"neighbour entry {address} → {mac}", family(address), self.bridge, _PERMANENT, mac, address
+            )
+            for address, mac in change.put_neighbours
+        ]
+        for vtep in change.put_entries:
+            messages += self._way_back(vtep)
+        return messages
+
+    def _way_back(self, vtep: str) -> list[Message]:
+        """Replies to what came in through a node are routed to it."""
+        mark, messages = node_mark(vtep), []
+        for version in self.versions:
+            route = default_route(self.bridge, node_hop(vtep, version), table=mark, onlink=True)
+            messages += [route, mark_rule(mark, version)]
+        return messages
+
+    def _forget_endpoint(self, mac: str, vtep: str, table: int) -> Message:
+        end = vtep if table == _SELF else ""
+        return netlink.drop_neighbour(
+            f"removal of forwarding entry {mac}", socket.AF_BRIDGE, self.vxlan, _STATIC, mac, end, table
+        )
+
+    def _forget_neighbour(self, address: str) -> Message:
+        return netlink.drop_neighbour(
+            f"removal of neighbour entry {address}", family(address), self.bridge, address=address
+        )
+
+    def _read(self) -> Forwarding:
+        """The entries the kernel has now."""
+        found = Forwarding()
+        for entry in self._routes.neighbours(socket.AF_BRIDGE):
+            vtep = entry.attributes.get("NDA_DST")
+            if entry.fields["ifindex"] == self.vxlan and vtep is not None:
+                found.endpoints[entry.attributes["NDA_LLADDR"]] = vtep
+        found.entries = frozenset(map(hop_of_mark, self._routes.marks()))
+        for version in (socket.AF_INET, socket.AF_INET6):
+            for entry in self._routes.neighbours(version):
+                if entry.fields["ifindex"] == self.bridge and entry.fields["state"] == _PERMANENT:
+                    found.neighbours[entry.attributes["NDA_DST"]] = entry.attributes["NDA_LLADDR"]
+        return found

@@ -1,0 +1,167 @@
+"""The forwarding (FDB) and neighbour entries that a network needs on this node. Pure.
+
+On an ordinary network every remote peer is one MAC behind one VXLAN endpoint, and one neighbour entry per address, from
+which ARP and neighbour solicitation are answered without leaving the node. Peers on this node need none: the bridge
+sees them.
+
+The ingress network is routed between nodes instead: a remote peer's address leads to the MAC of its node, whose kernel
+passes packets on to the task and thereby sees both directions of a connection. Each node is also an entry: replies to
+a connection that came in through it are routed back to it (segment.py), by a mark that stands for the node.
+
+A peer without addresses is a node that takes part in an ingress network without having a task on it.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Iterator, Set
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from flota.overlay.addresses import node_hop, node_mac
+from flota.overlay.wireguard.keys import newest, oldest, tunnel_address
+from flota.v1.dispatcher_pb2 import NetworkPeer
+from flota.v1.mac_addresses import mac_of
+
+
+@dataclass
+class Forwarding:
+    """`endpoints`: MAC → VXLAN endpoint; `neighbours`: address → MAC; `entries`: VXLAN endpoints of entry nodes."""
+
+    endpoints: dict[str, str] = field(default_factory=dict)
+    neighbours: dict[str, str] = field(default_factory=dict)
+    entries: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class ForwardingChange:
+    """What leads from one Forwarding to another. Entries to put are put over what is there."""
+
+    put_endpoints: tuple[tuple[str, str], ...]
+    drop_endpoints: tuple[tuple[str, str], ...]
+    put_neighbours: tuple[tuple[str, str], ...]
+    drop_neighbours: tuple[str, ...]
+    put_entries: tuple[str, ...] = ()
+    drop_entries: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        puts = self.put_endpoints or self.put_neighbours or self.put_entries
+        return bool(puts or self.drop_endpoints or self.drop_neighbours or self.drop_entries)
+
+
+def tunnel_end(peer: NetworkPeer, keys_with_session: Set[bytes] = frozenset()) -> str:
+    """A peer's VXLAN endpoint on an encrypted network: its node's address within WireGuard; "" while that has no key.
+
+    Of two keys the newer one, once it is among `keys_with_session`: WireGuard queues few packets until a handshake.
+    """
+    key = newest([key for key in peer.tunnel_keys if key.public_key in keys_with_session]) or oldest(peer.tunnel_keys)
+    return tunnel_address(peer.vtep, key.generation) if key is not None else ""
+
+
+@dataclass(frozen=True)
+class Viewpoint:
+    """All that a network's entries depend on besides its peers. `node_id` and the endpoint `vtep` are this node's."""
+
+    node_id: str
+    vtep: str
+    ingress: bool = False
+    # The network's IP versions.
+    versions: tuple[int, ...] = (4,)
+    # For `tunnel_end`; None: the network is not encrypted.
+    keys_with_session: frozenset[bytes] | None = None
+
+
+class _Claim(NamedTuple):
+    """A peer wants an entry to have a value, or ("") not to exist. The greatest claim wins."""
+
+    ready: bool
+    task_id: str
+    value: str
+
+
+class _Claimed:
+    """Entries that several peers may claim. `values` has those of the winners."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, str] = {}
+        self._claims: dict[str, list[_Claim]] = {}
+
+    def add(self, key: str, claim: _Claim) -> None:
+        insort(self._claims.setdefault(key, []), claim)
+        self._decide(key)
+
+    def remove(self, key: str, claim: _Claim) -> None:
+        claims = self._claims[key]
+        del claims[bisect_left(claims, claim)]
+        self._decide(key)
+
+    def _decide(self, key: str) -> None:
+        claims = self._claims[key]
+        if not claims:
+            del self._claims[key]
+        if claims and claims[-1].value:
+            self.values[key] = claims[-1].value
+        else:
+            self.values.pop(key, None)
+
+
+class ForwardingTable:
+    """One network's entries, kept up to date peer by peer.
+
+    When two peers claim one address (a fixed address that moves from task to task), the ready one has it.
+    """
+
+    def __init__(self, viewpoint: Viewpoint) -> None:
+        self._viewpoint = viewpoint
+        self._endpoints, self._neighbours, self._entries = _Claimed(), _Claimed(), _Claimed()
+        self._wanted = Forwarding()
+        self._is_stale = False
+
+    def change(self, old: NetworkPeer | None, new: NetworkPeer | None) -> None:
+        """A peer comes, changes or goes."""
+        self._is_stale = True
+        for peer, apply in ((old, _Claimed.remove), (new, _Claimed.add)):
+            if peer is not None:
+                ready, task_id = peer.ready, peer.task_id
+                for table, key, value in self._claims_of(peer):
+                    apply(table, key, _Claim(ready, task_id, value))
+
+    def wanted(self) -> Forwarding:
+        """A copy for another thread, not to be changed: the same object for as long as the entries are the same."""
+        if self._is_stale:
+            self._is_stale = False
+            endpoints, neighbours = self._endpoints.values.copy(), self._neighbours.values.copy()
+            now = Forwarding(endpoints, neighbours, frozenset(self._entries.values))
+            if now != self._wanted:
+                self._wanted = now
+        return self._wanted
+
+    def _claims_of(self, peer: NetworkPeer) -> Iterator[tuple[_Claimed, str, str]]:
+        here, vtep, addresses = self._viewpoint, peer.vtep, peer.addresses
+        if not addresses and not here.ingress:
+            return
+        end = mac = ""
+        if peer.node_id != here.node_id and vtep not in ("", here.vtep):
+            end = vtep if here.keys_with_session is None else tunnel_end(peer, here.keys_with_session)
+        if end:
+            yield self._endpoints, node_mac(vtep), end
+        if not here.ingress:
+            mac = mac_of(addresses[0])
+            yield self._endpoints, mac, end
+        elif end:
+            mac = node_mac(vtep)
+            yield self._entries, vtep, vtep
+            for version in here.versions:
+                yield self._neighbours, node_hop(vtep, version), mac
+        for address in addresses:
+            yield self._neighbours, address.partition("/")[0], mac if end else ""
+
+
+def difference(old: Forwarding, new: Forwarding) -> ForwardingChange:
+    """The changes from `old` to `new`."""
+    return ForwardingChange(
+        put_endpoints=tuple(new.endpoints.items() - old.endpoints.items()),
+        drop_endpoints=tuple((mac, vtep) for mac, vtep in old.endpoints.items() if mac not in new.endpoints),
+        put_neighbours=tuple(new.neighbours.items() - old.neighbours.items()),
+        drop_neighbours=tuple(address for address in old.neighbours if address not in new.neighbours),
+        put_entries=tuple(new.entries - old.entries),
+        drop_entries=tuple(old.entries - new.entries),
+    )

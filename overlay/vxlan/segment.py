@@ -1,0 +1,418 @@
+"""One cluster network on this node: its own namespace with a bridge, a VXLAN device and an uplink.
+
+    task's namespace            network's namespace (RUN/netns/net-ID)              node's namespace
+    eth0 ── veth ──────────────── tTASK ─┐
+                                        br0 (gateway's address) ── out0 ── veth ──── fl-ID ── masquerade
+                                 vxlan0 ─┘    (its UDP socket stays in the node's namespace)
+
+A namespace per network keeps networks apart by construction: no routing table knows two of them, subnets may overlap,
+and the node's own addresses are untouched. The gateway's address is the same on every node; ARP for it never crosses
+VXLAN, because VXLAN has no entry for broadcast. The bridge's MAC is the node's own.
+
+On the ingress network connections come in through any node: `entries` of forwarding.py become a mark per node and a
+routing table per mark, so that replies go back through the node that a connection came from and that translated its
+address. That is how a task sees the client's own address.
+
+Blocking: everything here runs on the overlay's kernel thread. What the entries are is forwarding.py's business.
+"""
+
+import errno
+import ipaddress
+import logging
+import os
+import socket
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+from flota.overlay.addresses import (
+    network_namespace,
+    node_mac,
+    port_name,
+    uplink_addresses,
+    uplink_name,
+    uplink_number,
+    version_of,
+)
+from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall import rules as firewall
+from flota.overlay.kernel import libnftables, namespaces, netlink
+from flota.overlay.kernel.links import (
+    ONE_QUEUE,
+    UP,
+    address_on,
+    default_route,
+    kind,
+    link_down,
+    link_removal,
+    link_up,
+    loopback_route,
+    new_link,
+    veth,
+)
+from flota.overlay.kernel.netlink import Interface, RouteSocket
+from flota.overlay.kernel.rtnetlink import Attribute
+from flota.overlay.vxlan.entries import Entries
+from flota.overlay.vxlan.forwarding import Forwarding
+from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, versions
+from flota.v1.network_options import is_local
+from flota.v1.objects_pb2 import Network
+
+log = logging.getLogger(__name__)
+
+
+class Segment:
+    """A network's namespace; without a VXLAN device if it is this node's alone.
+
+    Made by `create` or found by `find`; `remove` ends it.
+    """
+
+    def __init__(self, network_id: str, path: Path, underlay: Underlay, routes: RouteSocket) -> None:
+        self.network_id = network_id
+        self.uplink_number: int | None = None
+        # VXLAN's; 0 = a network of this node alone.
+        self.identifier = 0
+        self._path = path
+        self._underlay = underlay
+        self._routes = routes
+        self._entries = Entries(path, underlay.home, routes)
+
+    @classmethod
+    def create(
+        cls, network: Network, run_directory: Path, underlay: Underlay, number: int, tunnels: Path | None = None
+    ) -> "Segment":
+        """Make the namespace with everything in it; an encrypted network's VXLAN goes through the namespace `tunnels`.
+
+        Raises KernelRefused or BadAddress; nothing is left then.
+        """
+        path = network_namespace(run_directory, network.id)
+        cls.sweep(network.id, run_directory, underlay)
+        with RouteSocket() as node:
+            node.send([link_removal(uplink_name(network.id))])
+        with namespaces.created(path, underlay.home):
+            routes = RouteSocket()
+            try:
+                segment = cls(network.id, path, underlay, routes)
+                segment._fill(network)
+            except BaseException:
+                routes.close()
+                raise
+        try:
+            if not is_local(network.spec):
+                segment._join_underlay(network, tunnels)
+            if not network.spec.internal:
+                segment._add_uplink(number)
+        except BaseException:
+            segment.remove()
+            raise
+        return segment
+
+    @classmethod
+    def find(cls, network_id: str, run_directory: Path, underlay: Underlay, *, local: bool) -> "Segment | None":
+        """Take over what an earlier process made; None if it is not whole. `local`: it is this node's alone."""
+        path = network_namespace(run_directory, network_id)
+        if not namespaces.is_mounted(path):
+            return None
+        with namespaces.entered(path, underlay.home):
+            routes = RouteSocket()
+        segment = cls(network_id, path, underlay, routes)
+        links = routes.links()
+        if "br0" not in links or ("vxlan0" not in links and not local):
+            routes.close()
+            return None
+        segment._entries.bridge, segment._entries.vxlan = links["br0"], links.get("vxlan0", 0)
+        segment.identifier = routes.vxlan_identifier("vxlan0")
+        if "out0" in links:
+            segment._find_uplink(routes.addresses(links["out0"]))
+            with RouteSocket() as node:
+                segment._route_to_loopback(node, node.link(uplink_name(network_id)) or 0)
+        segment._entries.find()
+        return segment
+
+    @property
+    def uplink_ips(self) -> tuple[str, ...]:
+        """The network's end of its uplink, an address of each of its IP versions; () if it has none."""
+        number = self.uplink_number
+        return (
+            () if number is None else tuple(uplink_addresses(number, version)[1] for version in self._entries.versions)
+        )
+
+    @property
+    def node_address(self) -> str:
+        """Where tasks on this network reach the node itself: its end of the uplink; empty if there is none."""
+        return uplink_addresses(self.uplink_number)[0] if self.uplink_number is not None else ""
+
+    def _find_uplink(self, addresses: list[str]) -> None:
+        self.uplink_number = next((uplink_number(address) for address in addresses if version_of(address) == 4), None)
+        if self.uplink_number is not None and uplink_addresses(self.uplink_number, 6)[1] in addresses:
+            self._entries.versions = (4, 6)
+
+    @staticmethod
+    def sweep(network_id: str, run_directory: Path, underlay: Underlay) -> None:
+        """Remove what an earlier process left of a network, whole or not."""
+        path = network_namespace(run_directory, network_id)
+        if namespaces.is_mounted(path):
+            with namespaces.entered(path, underlay.home), RouteSocket() as routes:
+                routes.send([link_removal("vxlan0"), link_removal("out0")])
+        namespaces.forget(path)
+
+    def plug(self, task_id: str, name: str, mac: str, mtu: int, namespace: int, *, apart: bool = False) -> None:
+        """Give the namespace behind descriptor `namespace` an interface `name` on this network, still down.
+
+        One that is `apart` reaches no other that is.
+        """
+        inner = [
+            ("IFLA_IFNAME", name),
+            ("IFLA_ADDRESS", mac),
+            ("IFLA_MTU", mtu),
+            ("IFLA_NET_NS_FD", namespace),
+        ]
+        outer = [
+            ("IFLA_IFNAME", port_name(task_id)),
+            ("IFLA_MTU", mtu),
+            ("IFLA_MASTER", self._entries.bridge),
+            *ONE_QUEUE,
+            veth([*inner, *ONE_QUEUE]),
+        ]
+        self._routes.send([new_link(f"interface {name} of task {task_id}", outer)])
+        if apart:
+            index = self._routes.link(port_name(task_id)) or 0
+            self._routes.send([_port(f"port of task {task_id}", index, [("IFLA_BRPORT_ISOLATED", 1)])])
+
+    def unplug(self, task_id: str, *, wait: bool = False) -> None:
+        """Cut the task's interface off. It goes with the task's namespace, in the kernel's own time; at once if `wait`.
+
+        Removing an interface makes the kernel wait for all its readers (some 25 ms); taking it down costs nothing.
+        """
+        name = port_name(task_id)
+        if wait:
+            self._routes.send([link_removal(name)])
+        else:
+            self._routes.send([link_down(name)])
+
+    def program(self, wanted: Forwarding) -> None:
+        """Make the kernel's entries match `wanted`. After a refused one the rest are still applied."""
+        self._entries.program(wanted)
+
+    @property
+    def endpoints(self) -> set[str]:
+        """Where VXLAN packets of this network go to."""
+        return self._entries.endpoints
+
+    def repair(self, node: RouteSocket, links: Mapping[str, Interface], holders: Mapping[str, int]) -> None:
+        """Restore what other programs removed of the uplink in the node's namespace. Raises KernelRefused.
+
+        `node` is a socket there, `links` and `holders` what it found: interfaces, and the interface of each address.
+        """
+        if self.uplink_number is None:
+            return
+        name, number = uplink_name(self.network_id), self.uplink_number
+        link = links.get(name)
+        nears = [uplink_addresses(number, version)[0] for version in self._entries.versions]
+        if link is not None and link.flags & UP and all(holders.get(near) == link.index for near in nears):
+            self._route_to_loopback(node, link.index)
+            return
+        log.warning("network %s: interface %s was removed or changed: recreating it", self.network_id, name)
+        self._recreate_uplink(number)
+
+    def _recreate_uplink(self, number: int) -> None:
+        self._routes.send([link_removal("out0")])
+        with RouteSocket() as node:
+            node.send([link_removal(uplink_name(self.network_id))])
+        self._add_uplink(number)
+
+    def repair_network(self, network: Network, number: int, tunnels: Path | None) -> bool:
+        """Restore what other programs removed in the network's own namespace; `number` is for a missing uplink.
+
+        Returns whether ports have to be published again. Raises KernelRefused.
+        """
+        self._entries.versions = versions(network, self._underlay)
+        if not is_local(network.spec):
+            if self._routes.link("vxlan0") is None:
+                self._join_underlay(network, tunnels)
+            self._plug_vxlan()
+        had_uplink = self.uplink_number is not None or network.spec.internal
+        if not network.spec.internal:
+            self.add_gateways(network)
+            if had_uplink:
+                self._set_default_routes()
+            else:
+                # It was removed while no worker ran.
+                self._recreate_uplink(number)
+        self._entries.repair()
+        with namespaces.entered(self._path, self._underlay.home):
+            self._set_up()
+            if network.spec.internal or "table inet flota\n" in libnftables.load("list tables inet"):
+                return not had_uplink
+            libnftables.load(firewall.network_rules())
+        self._entries.mark()
+        return True
+
+    def remove(self) -> None:
+        """Take everything away. The VXLAN device goes first: its identifier must be free when this returns."""
+        try:
+            self._routes.send([link_removal("vxlan0"), link_removal("out0")])
+        finally:
+            self._routes.close()
+            namespaces.forget(self._path)
+
+    def close(self) -> None:
+        """Let go of the namespace without changing it."""
+        self._routes.close()
+
+    def _fill(self, network: Network) -> None:
+        """In the new namespace: settings, bridge, gateway addresses, rules."""
+        self._entries.versions = versions(network, self._underlay)
+        self._set_up()
+        bridge = [
+            ("IFLA_IFNAME", "br0"),
+            ("IFLA_ADDRESS", node_mac(self._underlay.address)),
+            ("IFLA_MTU", network_mtu(network, self._underlay)),
+            kind("bridge", [("IFLA_BR_MCAST_SNOOPING", 0), ("IFLA_BR_FORWARD_DELAY", 0)]),
+        ]
+        self._routes.send([new_link(f"bridge of network {network.id}", bridge), link_up(1, "lo")])
+        self._entries.bridge = self._routes.link("br0") or 0
+        if not network.spec.internal:
+            self.add_gateways(network)
+            libnftables.load(firewall.network_rules())
+
+    def _set_up(self) -> None:
+        """Settings of the namespace that the calling thread is in."""
+        namespaces.set_sysctl("ipv4.ip_forward", "1")
+        namespaces.set_sysctl("ipv4.conf.all.rp_filter", "0")
+        namespaces.set_sysctl("ipv4.conf.default.rp_filter", "0")
+        # Packets of the ingress network come and go through the same bridge. After an ICMP redirect a task would answer
+        # a client always through the same node, whichever it came in by. (The kernel checks `all` or the interface.)
+        namespaces.set_sysctl("ipv4.conf.all.send_redirects", "0")
+        namespaces.set_sysctl("ipv4.conf.default.send_redirects", "0")
+        # What only crosses the bridge concerns no rule, and is not to be tracked packet by packet.
+        for protocol in ("iptables", "ip6tables", "arptables"):
+            namespaces.set_sysctl(f"bridge.bridge-nf-call-{protocol}", "0")
+        namespaces.set_sysctl("ipv6.conf.all.forwarding", "1")
+        namespaces.set_sysctl("ipv6.conf.default.disable_ipv6", "0" if 6 in self._entries.versions else "1")
+        namespaces.set_sysctl("ipv6.conf.default.accept_dad", "0")
+
+    def add_gateways(self, network: Network) -> None:
+        """Be in each of the network's subnets."""
+        bridge = self._entries.bridge
+        self._routes.send(
+            address_on(bridge, str(gateway), "br0")
+            for gateway in gateways(network)
+            if gateway.version in self._entries.versions
+        )
+
+    def _join_underlay(self, network: Network, tunnels: Path | None) -> None:
+        """The VXLAN device, as a port of the bridge. Its socket stays in the node's namespace, or in the tunnels'."""
+        local = ipaddress.ip_address(self._underlay.address)
+        data: list[tuple[str, int | str]] = [
+            ("IFLA_VXLAN_ID", network.vni),
+            ("IFLA_VXLAN_PORT", self._underlay.port),
+            ("IFLA_VXLAN_LEARNING", 0),
+        ]
+        if tunnels is None:
+            data.append(("IFLA_VXLAN_LOCAL" if local.version == 4 else "IFLA_VXLAN_LOCAL6", str(local)))
+        else:
+            # The route says which of the node's two addresses packets get; WireGuard vouches for what is in them.
+            unchecked = ("IFLA_VXLAN_UDP_ZERO_CSUM6_TX", "IFLA_VXLAN_UDP_ZERO_CSUM6_RX")
+            data += [("IFLA_VXLAN_LOCAL6", "::"), *((name, 1) for name in unchecked)]
+        what = f"VXLAN device of network {network.id} (VNI {network.vni}, port {self._underlay.port})"
+        with _open(self._path) as namespace, self._beside(tunnels), RouteSocket() as node:
+            device = [
+                ("IFLA_IFNAME", "vxlan0"),
+                ("IFLA_NET_NS_FD", namespace.fileno()),
+                ("IFLA_MTU", network_mtu(network, self._underlay)),
+                kind("vxlan", data),
+            ]
+            try:
+                node.send([new_link(what, device, up=False)])
+            except KernelRefused as refusal:
+                if refusal.errno != errno.EEXIST:
+                    raise
+                reason = "another network of this node has that VNI (Docker's swarm?): make this one anew"
+                raise KernelRefused(what, errno.EEXIST, reason) from None
+        self.identifier = network.vni
+        self._plug_vxlan()
+
+    def _plug_vxlan(self) -> None:
+        """The VXLAN device is up, and a port of the bridge."""
+        self._entries.vxlan = self._routes.link("vxlan0") or 0
+        # Nothing is learned and nothing flooded: what is not in the tables does not leave the node.
+        port = [
+            ("IFLA_BRPORT_LEARNING", 0),
+            ("IFLA_BRPORT_UNICAST_FLOOD", 0),
+            ("IFLA_BRPORT_MCAST_FLOOD", 0),
+            ("IFLA_BRPORT_BCAST_FLOOD", 0),
+            ("IFLA_BRPORT_NEIGH_SUPPRESS", 1),
+        ]
+        self._routes.send(
+            [
+                netlink.message(
+                    netlink.RTM_NEWLINK,
+                    0,
+                    "VXLAN device into the bridge",
+                    index=self._entries.vxlan,
+                    flags=UP,
+                    change=UP,
+                    attributes=[("IFLA_MASTER", self._entries.bridge)],
+                ),
+                _port("VXLAN device's bridge port", self._entries.vxlan, port),
+            ]
+        )
+
+    def _beside(self, tunnels: Path | None) -> AbstractContextManager[None]:
+        return nullcontext() if tunnels is None else namespaces.entered(tunnels, self._underlay.home)
+
+    def _add_uplink(self, number: int) -> None:
+        """The link to the node's namespace, addresses at both ends and the default routes through it."""
+        ends = [uplink_addresses(number, version) for version in self._entries.versions]
+        name = uplink_name(self.network_id)
+        with _open(self._path) as namespace, RouteSocket() as node:
+            far_end = [("IFLA_IFNAME", "out0"), ("IFLA_NET_NS_FD", namespace.fileno())]
+            pair = [("IFLA_IFNAME", name), veth(far_end)]
+            node.send([new_link(f"uplink {name} of network {self.network_id}", pair)])
+            if 6 in self._entries.versions:
+                for setting, value in (("disable_ipv6", "0"), ("accept_ra", "0")):
+                    namespaces.set_sysctl(f"ipv6.conf.{name}.{setting}", value)
+            index = node.link(name) or 0
+            node.send(address_on(index, _of_two(near), name) for near, _ in ends)
+            self.uplink_number = number
+            self._route_to_loopback(node, index)
+        self._set_default_routes()
+
+    def _set_default_routes(self) -> None:
+        """The network's end of the uplink, and its default routes."""
+        number = self.uplink_number or 0
+        ends = [uplink_addresses(number, version) for version in self._entries.versions]
+        outside = self._routes.link("out0") or 0
+        self._routes.send(
+            [
+                link_up(outside, "out0"),
+                *(address_on(outside, _of_two(far), "out0") for _, far in ends),
+                *(default_route(outside, near) for near, _ in ends),
+            ]
+        )
+
+    def _route_to_loopback(self, node: RouteSocket, index: int) -> None:
+        """Published ports answer at 127.0.0.1 and ::1 of the node too, from where only this link leads to them."""
+        setting = f"ipv4.conf.{uplink_name(self.network_id)}.route_localnet"
+        if namespaces.sysctl(setting) == "0":
+            namespaces.set_sysctl(setting, "1")
+        if 6 in self._entries.versions and self.uplink_number is not None:
+            node.send([loopback_route(index, self.uplink_number)])
+
+
+def _of_two(address: str) -> str:
+    """With the prefix length of a subnet of two."""
+    return f"{address}/{31 if version_of(address) == 4 else 127}"
+
+
+def _open(path: Path) -> Any:
+    return open(os.open(path, os.O_RDONLY | os.O_CLOEXEC), "rb", buffering=0)
+
+
+def _port(what: str, index: int, settings: list[Attribute]) -> netlink.Message:
+    """Settings of a bridge's port."""
+    return netlink.message(
+        netlink.RTM_SETLINK, 0, what, family=socket.AF_BRIDGE, index=index, attributes=[("IFLA_PROTINFO", settings)]
+    )

@@ -1,0 +1,418 @@
+"""The segments of one node: which networks exist here, and which tasks are attached to them.
+
+A network exists on a node while a task is attached to it, or while it is held (the ingress network, on nodes that
+answer published ports without having a task), and for a while after that: making one is the longest part of a task's
+start, and the next task often comes soon. The node's own rules exist while any network with an uplink does.
+
+Blocking, and only ever used on the overlay's kernel thread, which keeps it consistent without locks.
+"""
+
+import logging
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from flota.overlay import attachments, lan
+from flota.overlay.addresses import task_namespace, uplink_index, version_of
+from flota.overlay.attachments import InterfacePlan
+from flota.overlay.dns.server import Sockets
+from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
+from flota.overlay.firewall.node_namespace import NodeNamespace
+from flota.overlay.kernel import namespaces
+from flota.overlay.kernel.netlink import RouteSocket
+from flota.overlay.kernel.spare_namespaces import SpareNamespaces
+from flota.overlay.vxlan.forwarding import Forwarding
+from flota.overlay.vxlan.segment import Segment
+from flota.overlay.vxlan.underlay import Underlay, versions
+from flota.overlay.wireguard.mesh import Tunnels
+from flota.v1.network_options import is_encrypted
+from flota.v1.objects_pb2 import Network, Task
+
+log = logging.getLogger(__name__)
+
+
+class Uplink(NamedTuple):
+    """A network as the node's namespace reaches it: at an address of each of its IP versions."""
+
+    addresses: tuple[str, ...]
+    made: int
+
+
+@dataclass(frozen=True)
+class Uplinks:
+    """Network → how the node's namespace reaches it. Internal networks have no uplink.
+
+    `made` numbers (of the node's rules, of each network) change when something was recreated, and so is empty.
+    """
+
+    made: int
+    networks: Mapping[str, Uplink]
+
+
+class Segments:
+    """What the kernel has, as far as this process made it or took it over."""
+
+    def __init__(self, run_directory: Path, underlay: Underlay, tunnels: Tunnels, linger: float = 0.0) -> None:
+        """`linger`: seconds for which a network without tasks stays."""
+        self.linger = linger
+        # Networks without tasks: since when (monotonic).
+        self._unused: dict[str, float] = {}
+        self._vnis: dict[str, int] = {}
+        # The subnets of each network, and the tasks that have routes to all of them.
+        self._subnets: dict[str, tuple[tuple[str, ...], set[str]]] = {}
+        self._run_directory = run_directory
+        self._tunnels = tunnels
+        self._encrypted: set[str] = set()
+        self._underlay = underlay
+        self._segments: dict[str, Segment] = {}
+        # Networks of this node alone.
+        self.local: Set[str] = frozenset()
+        self._attached: dict[str, set[str]] = {}
+        self._held: set[str] = set()
+        self._node = NodeNamespace(run_directory, underlay)
+        self._spares = SpareNamespaces(underlay.home)
+        # Nodes that networks had entries for when last looked: what they have sent may be on its way.
+        self._recent_peers: set[str] = set()
+        self._vlans = lan.VlanDevices(run_directory)
+        self._count = 0
+        self._node_made = 0
+        self._made: dict[str, int] = {}
+
+    def attach(
+        self,
+        task: Task,
+        plans: Sequence[InterfacePlan],
+        networks: Mapping[str, Network],
+        forwardings: Mapping[str, Forwarding],
+    ) -> Sockets:
+        """Make a task's namespace, and networks that are not here yet. Raises OverlayError, OSError; undone then."""
+        self._attached[task.id] = set(networks)
+        try:
+            for network_id, network in networks.items():
+                self._require(network, forwardings[network_id])
+            attachments.remember(task, self._run_directory)
+            sockets = attachments.build(
+                task.id, plans, self._segments, self._run_directory, self._underlay, self._spares
+            )
+        except BaseException:
+            self._forget(task.id)
+            raise
+        for network in networks.values():
+            subnets, tasks = self._subnets.get(network.id, ((), set()))
+            if subnets == _subnets(network):
+                tasks.add(task.id)
+        return sockets
+
+    def change(
+        self,
+        old: Task,
+        new: Task,
+        plans: Sequence[InterfacePlan],
+        networks: Mapping[str, Network],
+        forwardings: Mapping[str, Forwarding],
+    ) -> None:
+        """Have an attached task be on `networks`, and on no others; `new` is what is remembered of it then.
+
+        Raises OverlayError, OSError; it is not on those that it was not on before then.
+        """
+        before = self._attached[new.id]
+        added, gone = networks.keys() - before, before - networks.keys()
+        self._attached[new.id] = before | added
+        # A crash in the midst of it leaves a record of all that may be there.
+        both = Task()
+        both.CopyFrom(new)
+        both.networks.extend(one for one in old.networks if one.network_id in gone)
+        try:
+            for network_id in added:
+                self._require(networks[network_id], forwardings[network_id])
+            attachments.remember(both, self._run_directory)
+            attachments.rewire(new.id, plans, added, self._segments, self._run_directory, self._underlay)
+        except BaseException:
+            self._unplug(new, added)
+            self._attached[new.id] = before
+            attachments.remember(old, self._run_directory)
+            self._remove_unused()
+            raise
+        # No new packets take these interfaces: the default routes already lead elsewhere.
+        self._unplug(old, gone)
+        self._attached[new.id] = set(networks)
+        attachments.remember(new, self._run_directory)
+        self._remove_unused()
+
+    def _unplug(self, task: Task, networks: Set[str]) -> None:
+        """Take an attached task off some of its networks."""
+        for network_id in networks & self._segments.keys():
+            self._segments[network_id].unplug(task.id, wait=True)
+        in_lan = [one for one in task.networks if one.network_id in networks - self._segments.keys()]
+        if in_lan:
+            addresses = [address for one in in_lan for address in one.addresses]
+            lan.unplug(task_namespace(self._run_directory, task.id), self._underlay.home, addresses)
+
+    def detach(self, task_id: str) -> None:
+        """Remove a task's namespace, and networks without tasks. Unknown ids are no error."""
+        networks = self._attached.get(task_id, set())
+        segments = [self._segments[one] for one in networks if one in self._segments]
+        if len(segments) < len(networks):
+            lan.unplug(task_namespace(self._run_directory, task_id), self._underlay.home)
+        attachments.demolish(task_id, segments, self._run_directory)
+        self._forget(task_id)
+
+    def hold(self, networks: Mapping[str, Network], forwardings: Mapping[str, Forwarding]) -> None:
+        """Have these networks, and no others, also without tasks."""
+        self._held = set(networks)
+        attachments.remember_held(self._held, self._run_directory)
+        for network_id, network in networks.items():
+            self._require(network, forwardings[network_id])
+        self._remove_unused()
+
+    def program(self, network_id: str, forwarding: Forwarding) -> None:
+        """Make a network's entries be `forwarding`; nothing if the network is not here."""
+        segment = self._segments.get(network_id)
+        if segment is not None:
+            self._admit(network_id, forwarding)
+            segment.program(forwarding)
+
+    def widen(self, network: Network, tasks: Iterable[Task]) -> None:
+        """Have all subnets of a network be reached from here, and from these tasks on it: it may have got new ones.
+
+        Raises OverlayError, OSError.
+        """
+        segment = self._segments.get(network.id)
+        if segment is None:
+            return
+        subnets, there = self._subnets.get(network.id, ((), set()))
+        if subnets != _subnets(network):
+            if not network.spec.internal:
+                segment.add_gateways(network)
+            there = set()
+            self._subnets[network.id] = _subnets(network), there
+        for task in tasks:
+            if task.id in self._attached and task.id not in there:
+                attachments.widen(task, network, self._run_directory, self._underlay)
+                there.add(task.id)
+
+    def repair(self, *, rules: bool) -> bool:
+        """Restore what other programs removed from the node's own namespace; `rules`: nftables rules changed.
+
+        Returns whether published ports have to be loaded again, too. Raises OverlayError, OSError.
+        """
+        if not self._node.is_ready:
+            return False
+        with RouteSocket() as node:
+            links, holders = node.interfaces(), node.holders()
+            self._node.repair(node, links)
+            for segment in self._segments.values():
+                segment.repair(node, links, holders)
+        self._admit()
+        self._recent_peers = self._endpoints()
+        if rules and self._node.repair_rules():
+            self._node_made = self._next()
+            return True
+        return False
+
+    def repair_network(self, network: Network) -> bool:
+        """The same for a network's namespace. Raises OverlayError, OSError."""
+        segment = self._segments.get(network.id)
+        if segment is None:
+            return False
+        self._vnis[network.id] = network.vni
+        tunnels = self._tunnels.namespace if network.id in self._encrypted else None
+        if not segment.repair_network(network, self._free_uplink(network), tunnels):
+            return False
+        self._made[network.id] = self._next()
+        return True
+
+    def is_unchecked(self, network_id: str) -> bool:
+        """Whether an earlier process made the network, and this one has not looked inside."""
+        return network_id in self._segments and network_id not in self._vnis
+
+    @property
+    def firewall_exceptions(self) -> FirewallExceptions:
+        """The exceptions in the node's other firewalls, for another thread."""
+        return self._node.firewall_exceptions
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the node's namespace has what networks need."""
+        return self._node.is_ready
+
+    def node_address(self, network_ids: Iterable[str]) -> str:
+        """Where a task on these networks reaches its node; empty if none of them leads there."""
+        found = (self._segments[network_id].node_address for network_id in network_ids if network_id in self._segments)
+        return next(filter(None, found), "")
+
+    def uplinks(self) -> Uplinks:
+        """How the node's namespace reaches its networks."""
+        return Uplinks(
+            self._node_made,
+            {
+                network_id: Uplink(segment.uplink_ips, self._made.get(network_id, 0))
+                for network_id, segment in self._segments.items()
+                if segment.uplink_ips
+            },
+        )
+
+    def take_over(self, keep: Mapping[str, Task], served: Collection[str]) -> dict[str, Sockets]:
+        """After a restart: find the networks of `keep`, remove all other tasks (but `served` ones) and networks.
+
+        Returns new sockets for the DNS servers of `keep`.
+        """
+        tasks, networks = attachments.leftovers(self._run_directory)
+        self._held |= attachments.recall_held(self._run_directory) & networks
+        for task_id, task in keep.items():
+            self._attached[task_id] = {attachment.network_id for attachment in task.networks}
+        for network_id in networks & self._in_use() - self._segments.keys():
+            local = network_id in self.local
+            segment = Segment.find(network_id, self._run_directory, self._underlay, local=local)
+            if segment is not None:
+                self._segments[network_id] = segment
+        for task_id in tasks - keep.keys() - set(served):
+            lan.unplug(task_namespace(self._run_directory, task_id), self._underlay.home)
+            attachments.demolish(task_id, list(self._segments.values()), self._run_directory)
+            attachments.forget(task_id, self._run_directory)
+        for network_id in networks - self._segments.keys():
+            Segment.sweep(network_id, self._run_directory, self._underlay)
+        self._vlans.release(self._in_use())
+        self._encrypted = self._tunnels.recall() & self._segments.keys()
+        if self._tunnels.is_up and not self._encrypted:
+            self._tunnels.remove()
+        if self._segments:
+            self._node.make()
+            if any(version_of(address) == 6 for segment in self._segments.values() for address in segment.uplink_ips):
+                self._node.forward_ipv6()
+            self._admit()
+        else:
+            self._node.remove()
+        reopened: dict[str, Sockets] = {}
+        for task_id in keep:
+            try:
+                reopened[task_id] = attachments.reopen(task_id, self._run_directory, self._underlay)
+            except OSError as error:
+                log.warning("task %s: DNS is not restored: %s", task_id, error)
+        return reopened
+
+    def stock_up(self) -> bool:
+        """Make one namespace ahead, for a later task; False when there are enough. Raises KernelRefused, OSError."""
+        # Where containers have users of their own, so have their namespaces: none of these would be taken.
+        return not (self._run_directory / namespaces.USERS).exists() and self._spares.add()
+
+    def release(self) -> None:
+        """Leave everything as it is for the next process; if no network has tasks, remove everything."""
+        self._spares.close()
+        if not self._in_use():
+            self.tidy(at_once=True)
+        for segment in self._segments.values():
+            segment.close()
+        self._segments.clear()
+
+    def make_ready(self) -> None:
+        """Have the node's own rules, so that the first network does not have to wait for them."""
+        if not self._node.is_ready:
+            self._node.make()
+            self._node_made = self._next()
+
+    def move(self) -> None:
+        """The node has another VXLAN endpoint, of which its rules know. Before there are networks between nodes."""
+        self._tunnels.move(self._underlay.address, self._underlay.mtu)
+        if self._node.is_ready:
+            self._node.make()
+
+    def tidy(self, *, at_once: bool = False) -> None:
+        """Remove the networks that have had no task for long enough; `at_once`: all without tasks."""
+        if at_once:
+            self._spares.close()
+        self._remove_unused(0.0 if at_once else self.linger)
+
+    def _require(self, network: Network, forwarding: Forwarding) -> None:
+        if (in_lan := lan.lan_of(network)) is not None:
+            # The LAN is there without us.
+            self._vlans.use(network.id, in_lan)
+            return
+        known = self._segments.get(network.id)
+        if known is not None:
+            if self._unused.pop(network.id, None) is not None:
+                # It received no updates meanwhile.
+                known.program(forwarding)
+            return
+        # A network that was deleted may still linger, and its identifier be another one's now.
+        for network_id in [one for one in self._unused if network.vni and self._vnis.get(one) == network.vni]:
+            self._remove(network_id)
+        self.make_ready()
+        if not network.spec.internal and 6 in versions(network, self._underlay):
+            self._node.forward_ipv6()
+        number = self._free_uplink(network)
+        through = None
+        if is_encrypted(network.spec):
+            self._tunnels.require()
+            self._encrypted.add(network.id)
+            self._tunnels.remember(self._encrypted)
+            through = self._tunnels.namespace
+        segment = Segment.create(network, self._run_directory, self._underlay, number, through)
+        self._segments[network.id] = segment
+        self._made[network.id] = self._next()
+        self._vnis[network.id] = network.vni
+        self._subnets[network.id] = _subnets(network), set()
+        self._admit(network.id, forwarding)
+        segment.program(forwarding)
+
+    def _admit(self, network_id: str = "", coming: Forwarding | None = None) -> None:
+        """Let frames in from the nodes that networks have entries for; `coming` are those that one gets now."""
+        peers = self._endpoints() | self._recent_peers
+        if coming is not None and network_id not in self._encrypted:
+            peers |= set(coming.endpoints.values())
+        plain = [segment for name, segment in self._segments.items() if name not in self._encrypted]
+        self._node.admit({segment.identifier for segment in plain if segment.identifier}, peers)
+
+    def _endpoints(self) -> set[str]:
+        plain = (segment for name, segment in self._segments.items() if name not in self._encrypted)
+        return {endpoint for segment in plain for endpoint in segment.endpoints}
+
+    def _free_uplink(self, network: Network) -> int:
+        taken = {segment.uplink_number for segment in self._segments.values() if segment.uplink_number is not None}
+        return uplink_index(network.vni, taken)
+
+    def _next(self) -> int:
+        self._count += 1
+        return self._count
+
+    def _forget(self, task_id: str) -> None:
+        attachments.forget(task_id, self._run_directory)
+        self._attached.pop(task_id, None)
+        for _, tasks in self._subnets.values():
+            tasks.discard(task_id)
+        self._remove_unused()
+
+    def _in_use(self) -> set[str]:
+        return self._held | {network_id for networks in self._attached.values() for network_id in networks}
+
+    def _remove_unused(self, linger: float | None = None) -> None:
+        in_use, now = self._in_use(), time.monotonic()
+        self._vlans.release(in_use)
+        for network_id in list(self._segments):
+            if network_id in in_use:
+                self._unused.pop(network_id, None)
+                continue
+            # What an earlier process made goes at once: its identifier is not known here.
+            longest = (self.linger if linger is None else linger) if network_id in self._vnis else 0.0
+            if now - self._unused.setdefault(network_id, now) >= longest:
+                self._remove(network_id)
+        if self._tunnels.is_up and not self._encrypted:
+            self._tunnels.remove()
+        # A node that keeps networks for the next task keeps its rules for the next network.
+        keeps = bool(self.linger if linger is None else linger)
+        if self._node.is_ready and not keeps and not self._segments:
+            self._node.remove()
+
+    def _remove(self, network_id: str) -> None:
+        for known in (self._made, self._vnis, self._unused, self._subnets):
+            known.pop(network_id, None)
+        self._segments.pop(network_id).remove()
+        if network_id in self._encrypted:
+            self._encrypted.discard(network_id)
+            self._tunnels.remember(self._encrypted)
+
+
+def _subnets(network: Network) -> tuple[str, ...]:
+    return tuple(config.subnet for config in network.ipam)

@@ -1,0 +1,1 @@
+"""The WireGuard mesh that carries encrypted networks, and its keys."""

@@ -1,0 +1,128 @@
+"""Encryption as Network uses it: the WireGuard tunnels, their keys and peers, on the event loop.
+
+keys.py defines the keys, key_rotation.py when they change, mesh.py configures the devices.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from flota.base.background import cancel, lasting
+from flota.overlay.errors import OverlayError
+from flota.overlay.kernel.threads import KernelThread
+from flota.overlay.model import Model
+from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.wireguard.key_rotation import Rotation
+from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys, newest
+from flota.overlay.wireguard.mesh import Tunnels
+from flota.v1.network_options import is_encrypted
+from flota.v1.types_pb2 import TunnelKey
+
+log = logging.getLogger(__name__)
+
+
+class Encryption:
+    """Owned by one Network. `key_life` and `key_settle` are seconds (wireguard_keys.LIFE, SETTLE)."""
+
+    def __init__(self, model: Model, key_life: float = LIFE, key_settle: float = SETTLE) -> None:
+        self._model = model
+        self._key_times = (key_life, key_settle)
+        # Peers' keys with a session, as of when some peers had two keys; and whether some of those had no session yet.
+        self._keys_with_session: frozenset[bytes] = frozenset()
+        self._awaits_sessions = False
+        # Whether there may be tunnels: those of an earlier worker are not known yet.
+        self._is_used = True
+        # The WireGuard implementation on this machine: "kernel", "wireguard-go", or "" for none.
+        self.implementation = ""
+        # Our public keys that managers distribute to other nodes.
+        self._confirmed: frozenset[bytes] = frozenset()
+        # Called when `public_keys` changed and must be sent.
+        self.keys_changed: Callable[[], None] = lambda: None
+
+    async def start(self, run_directory: Path, underlay: Underlay, kernel: KernelThread) -> Tunnels:
+        """Find or make the node's keys, and replace them when it is time. `stop` ends that."""
+        self._kernel = kernel
+        self._tunnels = await kernel.call(Tunnels, run_directory, underlay.home, underlay.address, underlay.mtu)
+        self.implementation = await kernel.call(self._tunnels.implementation)
+        life, settle = self._key_times
+        self.rotation = Rotation(
+            lambda: self._tunnels.keys,
+            self._change_keys,
+            lambda: kernel.call(self._tunnels.repair),
+            self.newest_is_known,
+            life=life,
+            settle=settle,
+        )
+        self._rotating = asyncio.create_task(lasting(self.rotation.run, "rotation of the overlay's keys"))
+        return self._tunnels
+
+    async def stop(self) -> None:
+        """Keys are not replaced any longer; tunnels stay."""
+        await cancel(self._rotating)
+
+    @property
+    def public_keys(self) -> list[TunnelKey]:
+        """What other nodes need to know of this one's keys; empty where nothing can encrypt."""
+        return [key.to_message() for key in self._tunnels.keys.keys] if self.implementation else []
+
+    @property
+    def sending(self) -> int:
+        """The generation of the key that packets leave with."""
+        return self._tunnels.keys.sending
+
+    def confirmed(self, keys: Iterable[TunnelKey]) -> None:
+        """Managers say which keys they have of this node."""
+        self._confirmed = frozenset(key.public_key for key in keys)
+
+    async def newest_is_known(self) -> bool:
+        """Whether the managers, and all nodes with a session, have our newest key."""
+        if self._tunnels.keys.newest.public not in self._confirmed:
+            return False
+        return await self._kernel.call(self._tunnels.newest_is_known)
+
+    def is_encrypted(self, network_id: str) -> bool:
+        """Whether a network is encrypted."""
+        network = self._model.networks.get(network_id)
+        return network is not None and is_encrypted(network.spec)
+
+    async def program(self, network_ids: Iterable[str]) -> None:
+        """Have tunnels to every node that shares one of these networks, if it is encrypted. Raises OverlayError."""
+        encrypted = list(filter(self.is_encrypted, network_ids))
+        if not encrypted and not self._is_used:
+            return
+        self._is_used = bool(encrypted)
+        peers = {
+            peer.vtep: tuple(peer.tunnel_keys)
+            for network_id in encrypted
+            for peer in self._model.peers(network_id)
+            if peer.vtep and peer.tunnel_keys
+        }
+        await self._kernel.call(self._tunnels.program, peers)
+        replaced = [newest(keys) for keys in peers.values() if len(keys) > 1]
+        if replaced:
+            self._keys_with_session = frozenset(await self._kernel.call(self._tunnels.keys_with_session))
+        self._awaits_sessions = any(
+            key is not None and key.public_key not in self._keys_with_session for key in replaced
+        )
+
+    def keys_with_session(self, network_id: str) -> frozenset[bytes] | None:
+        """Other nodes' keys that packets of a network can be sent with at once; None if it is not encrypted."""
+        return self._keys_with_session if self.is_encrypted(network_id) else None
+
+    async def follow(self, dirty: set[str], in_use: Iterable[str]) -> set[str]:
+        """The same after changes of the networks `dirty`; returns those of them that have to be tried again."""
+        encrypted = set(filter(self.is_encrypted, dirty))
+        if not encrypted:
+            return set()
+        try:
+            await self.program(in_use)
+        except (OverlayError, OSError) as error:
+            log.warning("tunnels: %s", error)
+            return encrypted
+        # Keys that there is no session with yet are looked at again.
+        return encrypted if self._awaits_sessions else set()
+
+    async def _change_keys(self, keys: OwnKeys) -> None:
+        await self._kernel.call(self._tunnels.change, keys)
+        self.keys_changed()

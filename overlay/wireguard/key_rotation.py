@@ -1,0 +1,89 @@
+"""When a node's WireGuard keys are replaced: the steps of wireguard/keys.py, one after the other, on the event loop.
+
+A step that peers must learn about waits until they have, without a limit: while no manager is reachable, a node keeps
+the keys that its peers have.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+
+from flota.overlay.errors import OverlayError
+from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
+
+log = logging.getLogger(__name__)
+
+# Seconds between looks at whether all devices are there.
+_LOOK = 5.0
+
+
+async def _not_known() -> bool:
+    return False
+
+
+class Rotation:
+    """`run` it. `life` and `settle` are seconds; `change` brings keys into force, `repair` devices that are gone.
+
+    `known` says whether the others have the newest key. Without it only `advance` goes on.
+    """
+
+    def __init__(
+        self,
+        current: Callable[[], OwnKeys],
+        change: Callable[[OwnKeys], Awaitable[None]],
+        repair: Callable[[], Awaitable[None]],
+        known: Callable[[], Awaitable[bool]] = _not_known,
+        *,
+        life: float = LIFE,
+        settle: float = SETTLE,
+    ) -> None:
+        self._current = current
+        self._change = change
+        self._repair = repair
+        self._known = known
+        self._life = life
+        self._settle = settle
+        self._now = asyncio.Event()
+        # Whether it was logged that a step waits for peers.
+        self._logged_wait = False
+
+    def advance(self) -> None:
+        """Take the next step now: begin to replace the key, or continue without waiting for peers."""
+        self._now.set()
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            try:
+                await self._step()
+            except (OverlayError, OSError) as error:
+                log.warning("WireGuard: %s", error)
+                await asyncio.sleep(_LOOK)
+
+    async def _step(self) -> None:
+        keys = self._current()
+        if len(keys.keys) == 2:
+            # One step that an earlier worker has begun is taken again, which costs time and nothing else.
+            if await self._advanced_within(self._settle) or await self._known():
+                self._logged_wait = False
+                await self._change(keys.use() if keys.sending != keys.newest.generation else keys.forget())
+            elif not self._logged_wait:
+                self._logged_wait = True
+                log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
+            return
+        left = keys.newest.made + self._life - time.time()
+        if left <= 0 or await self._advanced_within(min(left, _LOOK)):
+            await self._change(keys.announce(time.time()))
+        else:
+            await self._repair()
+
+    async def _advanced_within(self, seconds: float) -> bool:
+        """Wait so long, or until `advance` is called; returns whether it was."""
+        try:
+            async with asyncio.timeout(seconds):
+                await self._now.wait()
+        except TimeoutError:
+            return False
+        self._now.clear()
+        return True

@@ -1,0 +1,128 @@
+"""Tasks that nobody awaits: what fails is logged, ends the process, or begins again."""
+
+import asyncio
+import gc
+
+import pytest
+from structlog.testing import capture_logs
+
+from flota.base import background
+from flota.base.background import TaskGroup, Watch, essential, lasting, reason
+
+
+async def fail(error: BaseException) -> None:
+    await asyncio.sleep(0)
+    raise error
+
+
+async def test_an_essential_task_that_fails_ends_the_process_once_with_the_first_reason() -> None:
+    said: list[str] = []
+    watch = Watch(said.append)
+    with capture_logs() as logs:
+        for word in ("one", "two"):
+            task = essential(fail(ExceptionGroup("several", [KeyError(word)])), f"part {word}")
+            await asyncio.wait({task})
+            await asyncio.sleep(0)
+    assert said == ["part one ended by an error: KeyError: 'one'"]
+    assert watch.reason == said[0]
+    assert [line["what"] for line in logs] == ["part one ended by an error", "part two ended by an error"]
+
+
+async def test_who_cancels_an_essential_task_ends_nothing_else() -> None:
+    said: list[str] = []
+    Watch(said.append)
+    task = essential(asyncio.sleep(1000), "part")
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait({task})
+    await asyncio.sleep(0)
+    assert said == []
+
+
+async def test_the_error_of_any_task_that_is_forgotten_is_logged() -> None:
+    said: list[str] = []
+    Watch(said.append)
+    with capture_logs() as logs:
+        task = asyncio.create_task(fail(KeyError("lost")))
+        await asyncio.wait({task})
+        del task
+        gc.collect()
+    assert "never retrieved" in logs[0]["what"]
+    assert reason(logs[0]["exc_info"]) == "KeyError: 'lost'"
+    assert said == []
+
+
+async def test_a_lasting_part_begins_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+
+    runs = 0
+
+    async def run() -> None:
+        nonlocal runs
+        runs += 1
+        if runs < 10:
+            raise KeyError(runs)
+
+    monkeypatch.setattr(background.asyncio, "sleep", sleep)
+    with capture_logs() as logs:
+        await lasting(run, "part")
+    assert pauses == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 10.0, 10.0])
+    assert logs[0]["reason"] == "KeyError: 1"
+
+
+async def test_a_task_goes_on_after_its_group_has_failed() -> None:
+    async def failing() -> None:
+        raise ValueError("failed")
+
+    async def story() -> str:
+        for _ in range(2):
+            with pytest.raises(ExceptionGroup):
+                async with TaskGroup() as group:
+                    group.create_task(failing())
+        task = asyncio.current_task()
+        assert task is not None
+        assert not task.cancelling()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.001):
+                await asyncio.Event().wait()
+        return "went on"
+
+    assert await asyncio.create_task(story()) == "went on"
+
+
+async def test_a_task_that_is_cancelled_while_its_group_fails_stays_cancelled() -> None:
+    failed, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def failing() -> None:
+        await failed.wait()
+        raise ValueError("failed")
+
+    async def lingering() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await cancelled.wait()
+
+    async def story() -> int:
+        try:
+            async with TaskGroup() as group:
+                group.create_task(failing())
+                group.create_task(lingering())
+        except ExceptionGroup:
+            task = asyncio.current_task()
+            assert task is not None
+            return task.cancelling()
+        raise AssertionError
+
+    task = asyncio.create_task(story())
+    await asyncio.sleep(0)
+    failed.set()
+    for _ in range(3):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.sleep(0)
+    cancelled.set()
+    assert await task == 1

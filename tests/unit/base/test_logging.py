@@ -1,0 +1,124 @@
+"""Logs never end or block the process that writes them."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from flota.base import logging as module
+from flota.base.logging import Lines
+
+PROGRAM = """
+import sys
+from pathlib import Path
+import structlog
+from flota.base.logging import configure
+configure("test")
+log = structlog.get_logger()
+for number in range(20_000):
+    log.info("line", number=number, filler="x" * 100)
+print("alive", flush=True)
+sys.stdin.readline()
+log.info("last")
+"""
+
+
+def start(stderr: int) -> "subprocess.Popen[str]":
+    return subprocess.Popen(
+        [sys.executable, "-c", PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, text=True
+    )
+
+
+def test_a_full_disk_does_not_end_it() -> None:
+    full = os.open("/dev/full", os.O_WRONLY)
+    process = start(full)
+    os.close(full)
+    assert process.communicate("\n", timeout=60)[0] == "alive\n"
+    assert process.returncode == 0
+
+
+def test_a_pipe_that_nobody_holds_does_not_end_it() -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    process = start(writer)
+    os.close(writer)
+    assert process.communicate("\n", timeout=60)[0] == "alive\n"
+    assert process.returncode == 0
+
+
+def test_a_pipe_that_nobody_reads_does_not_block_it_and_the_reader_learns_what_is_missing() -> None:
+    reader, writer = os.pipe()
+    process = start(writer)
+    os.close(writer)
+    assert process.stdin is not None
+    assert process.stdout is not None
+    assert process.stdout.readline() == "alive\n"
+    with os.fdopen(reader) as log:
+        lines = []
+        for line in log:
+            lines.append(json.loads(line))
+            if len(lines) == 5000:
+                process.stdin.write("\n")
+                process.stdin.close()
+    assert process.wait(60) == 0
+    missing = sum(line["writes"] for line in lines if line["event"] == "log lines were dropped")
+    assert missing > 0
+    assert sum(line["event"] == "line" for line in lines) + missing == 20_000
+    assert lines[-1]["event"] == "last"
+    process.stdout.close()
+
+
+def test_it_goes_on_when_there_is_room_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    room = 10
+    write = os.write
+
+    def limited(descriptor: int, data: memoryview) -> int:
+        nonlocal room
+        if not room:
+            raise OSError(28, "No space left on device")
+        written = write(descriptor, data[:room])
+        room -= written
+        return written
+
+    monkeypatch.setattr(module.os, "write", limited)
+    descriptor = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT)
+    lines = Lines(descriptor)
+    lines.write("the first line is cut\n")
+    deadline = time.monotonic() + 60
+    while not lines._lost and time.monotonic() < deadline:
+        time.sleep(0.001)
+    room = 10_000
+    lines.write("the second is whole\n")
+    lines.finish()
+    os.close(descriptor)
+    first, note, second = (tmp_path / "log").read_text().splitlines()
+    assert first == "the first "
+    assert json.loads(note)["reason"] == "No space left on device"
+    assert second == "the second is whole"
+
+
+def test_no_secret_is_in_what_is_said_of_an_error() -> None:
+    """Neither the values of variables nor tokens in its words."""
+    program = """
+import structlog
+from flota.base.logging import configure
+configure("test")
+def handler(request, unlock):
+    token = "SWMTKN-1-abc123-def456"
+    raise KeyError(f"no such {token} {unlock}")
+try:
+    handler({"data": "hunter2"}, "SWMKEY-1-a+b/c")
+except KeyError:
+    structlog.get_logger().exception("call failed")
+"""
+    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    line = json.loads(said.stderr)
+    (told,) = line["exception"]
+    assert (told["exc_type"], told["frames"][-1]["name"]) == ("KeyError", "handler")
+    assert "SWMTKN-… SWMKEY-…" in told["exc_value"]
+    for secret in ("hunter2", "abc123", "def456", "a+b/c"):
+        assert secret not in said.stderr

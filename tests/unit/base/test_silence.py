@@ -1,0 +1,37 @@
+"""How long a connection has been silent."""
+
+import socket
+
+import pytest
+
+from flota.base import silence
+from flota.base.silence import Silence
+
+
+@pytest.mark.parametrize(
+    ("listens", "calls", "name"),
+    [
+        ("127.0.0.1", "127.0.0.1", "ipv4:127.0.0.1:{}"),
+        ("::", "127.0.0.1", "ipv4:127.0.0.1:{}"),
+        ("::1", "::1", "ipv6:%5B::1%5D:{}"),
+    ],
+)
+def test_the_kernel_knows_since_when(monkeypatch: pytest.MonkeyPatch, listens: str, calls: str, name: str) -> None:
+    monkeypatch.setattr(silence, "_PAUSE", 0)
+    family = socket.AF_INET6 if ":" in listens else socket.AF_INET
+    looking = Silence()
+    with socket.create_server((listens, 0), family=family, dualstack_ipv6=listens == "::") as server:
+        with socket.create_connection((calls, server.getsockname()[1])) as worker:
+            peer = name.format(worker.getsockname()[1])
+            accepted, _ = server.accept()
+            with accepted:
+                while looking.seconds(peer) < 0.05:
+                    pass
+                worker.send(b"here")
+                assert accepted.recv(4) == b"here"
+                assert looking.seconds(peer) < 0.05
+                # Looking leaves the socket as it is.
+                accepted.send(b"there")
+                assert worker.recv(5) == b"there"
+        assert looking.seconds(peer) == 0
+    assert looking.seconds("unix:/run/socket") == 0

@@ -1,0 +1,1 @@
+"""What sets flota up, packages it and demonstrates it. None of it is installed."""
