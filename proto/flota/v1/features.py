@@ -8,6 +8,7 @@
 |   | that reserve all of a node's generic resources of a kind; ports that are published on one interface;
 |   | images without a registry that services call by their ids; networks in the nodes' LAN (macvlan, ipvlan);
 |   | further subnets of networks that are full |
+| 4 | nothing yet |
 """
 
-LEVEL = 3
+LEVEL = 4
