@@ -40,6 +40,8 @@ from flota.manager.logbroker import LogBroker
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
 from flota.manager.nodecalls import NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, VolumeCalls
+from flota.manager.nodecalls.registry import WorkerRegistry
+from flota.manager.operations import Operations
 from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
@@ -66,7 +68,7 @@ from flota.v1 import (
     users_pb2_grpc,
     volumes_pb2_grpc,
 )
-from flota.v1.local_pb2 import GetSignaturesRequest, GetSignaturesResponse, InitRequest
+from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import ManagerConfig
 from flota.v1.types_pb2 import Peer
 
@@ -105,6 +107,9 @@ class Manager:
         self._sleeping_services = SleepingServices(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
         self._node_calls = NodeCalls(self.store)
+        self._audit = Audit(self.store, clock)
+        registry = WorkerRegistry(self._node_calls, config.node_id)
+        self._operations = Operations(self.store, clock, rng, registry, self._audit)
         self._control = Control(
             self.store,
             clock,
@@ -112,9 +117,8 @@ class Manager:
             self._members,
             config.node_id,
             usage=self._dispatcher.usage,
-            signatures=self._signatures,
+            operations=self._operations,
         )
-        self._audit = Audit(self.store, clock)
         self._here = ManagerHere()
         self._store_metrics, self._raft_metrics = StoreMetrics(self.store), RaftMetrics()
         identity = self._identity
@@ -296,12 +300,6 @@ class Manager:
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         return node_channel(self._identity, address)
-
-    async def _signatures(self, reference: str, registry_auth: str) -> GetSignaturesResponse:
-        """The worker of this machine asks the registry."""
-        request = GetSignaturesRequest(reference=reference, registry_auth=registry_auth)
-        method = "/flota.v1.Agent/GetSignatures"
-        return await self._node_calls.ask(self.config.node_id, method, request, GetSignaturesResponse)
 
     def _members(self) -> list[MemberStatus]:
         return self.raft.members if self.raft is not None else []

@@ -13,7 +13,7 @@ from flota.base.port_holders import holder
 from flota.manager.allocator.networks import IPV6_LENGTH
 from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, DEFAULT_SUBNET_LENGTH, first_identity
 from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
-from flota.manager.control.rules import check_cluster_spec
+from flota.manager.operations.rules import check_cluster_spec
 from flota.node import addresses
 from flota.node import record as records
 from flota.node.node import BootstrapOptions, Node

@@ -1,14 +1,17 @@
 """The audit log: which user changed what, from where, and the result. Written by the leader, kept by all managers.
 
-The gate (rpc/gate.py) reports every call that may change something. Records are written in batches, a moment after the
-calls were answered, so no caller waits. A leader that loses power loses the records it had not written; one that only
-loses leadership writes them when it leads again.
+A change made by `operations/` carries its record in its own transaction, as a small page of its own, so that concurrent
+changes do not conflict. The gate (rpc/gate.py) reports all other calls, and refusals: a loop writes those in batches a
+moment later, and merges the small pages. A leader that loses power loses the batch it had not written; one that only
+loses leadership writes it when it leads again.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import structlog
 
@@ -21,6 +24,7 @@ from flota.v1 import audit_pb2_grpc
 from flota.v1.audit_pb2 import AuditPage, AuditRecord, ListAuditRequest, ListAuditResponse
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ids import new_id
+from flota.v1.store_pb2 import StoreAction
 
 _log = structlog.get_logger("audit")
 PAGE, PAGES = 100, 100
@@ -28,6 +32,28 @@ PAGE, PAGES = 100, 100
 _MOMENT = 1.0
 _RETRY = 2.0
 _LONGEST = 300
+# The feature level from which on there is an audit log.
+_LEVEL = 3
+# Records of small pages that one transaction merges.
+_MAX_MERGED = 500
+
+
+class Action(NamedTuple):
+    """One change: the name of the call that makes it, and the name of its object."""
+
+    call: str
+    subject: str
+
+
+@dataclass
+class _OpenCall:
+    """The RPC that is being answered; `recorded` once its transaction has carried its record."""
+
+    call: str
+    recorded: bool = False
+
+
+_open_call: ContextVar[_OpenCall | None] = ContextVar("audited_call", default=None)
 
 
 class Audit(audit_pb2_grpc.AuditServicer):
@@ -42,20 +68,46 @@ class Audit(audit_pb2_grpc.AuditServicer):
 
     def note(self, method: Method, caller: Caller, request: object) -> Callable[[str], None]:
         """Record the start of a call; call the returned function with its error, or without one."""
-        record = AuditRecord(
-            at=timestamp(self._clock.now()),
-            who=_who(caller),
-            address=caller.address,
-            call=method.path.rpartition("/")[2],
-            subject=_short(self._subject(request)),
-        )
+        call = _OpenCall(method.path.rpartition("/")[2])
+        _open_call.set(call)
+        record = self._record(caller, Action(call.call, self._subject(request)))
 
         def end(error: str) -> None:
-            record.error = _short(error)
-            self._waiting.append(record)
-            self._wake.set()
+            if error or not call.recorded:
+                self._enqueue(record, error)
 
         return end
+
+    def write_with(self, tx: Transaction, caller: Caller, actions: Sequence[Action]) -> bool:
+        """Add the records of `actions` to the transaction that makes them; returns whether it did."""
+        cluster = next(iter(tx.clusters), None)
+        changes = any(action.kind != StoreAction.KIND_REQUIRE for action in tx.actions.values())
+        if not actions or not changes or cluster is None or cluster.feature_level < _LEVEL:
+            return False
+        tx.create(AuditPage(id=new_id(), records=[self._record(caller, action) for action in actions]))
+        return True
+
+    def committed(self, actions: Iterable[Action]) -> None:
+        """The transaction that `write_with` added to is committed."""
+        call = _open_call.get()
+        if call is not None and any(action.call == call.call for action in actions):
+            call.recorded = True
+        self._wake.set()
+
+    def failed(self, caller: Caller, action: Action, error: str) -> None:
+        """Record a change that was refused, unless the gate records it as the result of its call."""
+        call = _open_call.get()
+        if call is None or call.call != action.call:
+            self._enqueue(self._record(caller, action), error)
+
+    def _record(self, caller: Caller, action: Action) -> AuditRecord:
+        at, subject = timestamp(self._clock.now()), _short(action.subject)
+        return AuditRecord(at=at, who=_who(caller), address=caller.address, call=action.call, subject=subject)
+
+    def _enqueue(self, record: AuditRecord, error: str) -> None:
+        record.error = _short(error)
+        self._waiting.append(record)
+        self._wake.set()
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -63,27 +115,25 @@ class Audit(audit_pb2_grpc.AuditServicer):
             await self._wake.wait()
             await asyncio.sleep(_MOMENT)
             self._wake.clear()
-            while self._waiting:
+            more = True
+            while more:
                 some = list(self._waiting)[:PAGE]
                 try:
-                    await self._store.update(lambda tx, some=some: write(tx, some))  # type: ignore[misc]
+                    more = await self._store.update(lambda tx, some=some: write(tx, some))  # type: ignore[misc]
                 except (StoreError, FlotaError) as error:
                     _log.info("calls are not yet in the audit log", reason=str(error), calls=len(self._waiting))
                     await asyncio.sleep(_RETRY)
                     continue
                 for _ in some:
                     self._waiting.popleft()
+                more = more or bool(self._waiting)
 
     async def ListAudit(self, request: ListAuditRequest, context: Any) -> ListAuditResponse:
         """The oldest first."""
         since, who = seconds(request.since) if request.HasField("since") else 0.0, f"user {request.user}"
+        records = _by_time(record for page in _in_order(self._store.audits) for record in page.records)
         return ListAuditResponse(
-            records=[
-                record
-                for page in _in_order(self._store.audits)
-                for record in page.records
-                if seconds(record.at) >= since and (not request.user or record.who == who)
-            ]
+            records=[one for one in records if seconds(one.at) >= since and (not request.user or one.who == who)]
         )
 
     def _subject(self, request: Any) -> str:
@@ -105,20 +155,32 @@ class Audit(audit_pb2_grpc.AuditServicer):
         return str(getattr(request, "name", "") or getattr(request, "task_id", ""))
 
 
-def write(tx: Transaction, records: Iterable[AuditRecord]) -> None:
-    """Onto the newest page, or a new one; the oldest page goes when there are too many. Within a transaction."""
+def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
+    """Merge `records` and the pages that are not full into full ones, and drop the oldest pages beyond PAGES.
+
+    Returns whether more small pages are left than one transaction merges.
+    """
     pages, new = _in_order(tx.audits), list(records)
-    page = AuditPage()
-    if pages and len(pages[-1].records) + len(new) <= PAGE:
-        page.CopyFrom(pages[-1])
-        page.records.extend(new)
-        tx.update(page)
-        return
-    page.id = new_id()
-    page.records.extend(new)
-    tx.create(page)
-    for old in pages[: max(0, len(pages) + 1 - PAGES)]:
+    full = [page for page in pages if len(page.records) >= PAGE]
+    small = [page for page in pages if len(page.records) < PAGE]
+    if not new and len(small) <= 1:
+        return False
+    merged: list[AuditRecord] = []
+    while small and len(merged) < _MAX_MERGED:
+        page = small.pop(0)
+        merged += page.records
+        tx.remove(page)
+    merged = _by_time([*merged, *new])
+    starts = range(0, len(merged), PAGE)
+    for start in starts:
+        tx.create(AuditPage(id=new_id(), records=merged[start : start + PAGE]))
+    for old in full[: max(0, len(full) + len(starts) - PAGES)]:
         tx.remove(old)
+    return bool(small)
+
+
+def _by_time(records: Iterable[AuditRecord]) -> list[AuditRecord]:
+    return sorted(records, key=lambda record: (record.at.seconds, record.at.nanos))
 
 
 def _in_order(pages: Iterable[AuditPage]) -> list[AuditPage]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from flota.manager.control.lookup import find
+from flota.manager.operations.lookup import find
 from flota.manager.store import Store
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import NEEDED, check_request, role_word

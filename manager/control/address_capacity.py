@@ -4,7 +4,7 @@ import ipaddress
 from collections.abc import Iterator
 
 from flota.manager.allocator.networks import LARGEST, may_grow
-from flota.manager.control.references import publishes
+from flota.manager.operations.references import publishes
 from flota.manager.store import ReadTables
 from flota.v1.control_pb2 import NetworkUse
 from flota.v1.network_options import is_in_lan

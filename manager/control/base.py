@@ -1,26 +1,25 @@
 """Base of every part of the Control service: reads the store, commits changes, withholds what is confidential.
 
-Store errors become user-facing errors here. Nothing in this module depends on a kind of object.
+Nothing in this module depends on a kind of object.
 """
 
 from collections.abc import Callable
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
 from flota.manager.clock import Clock
-from flota.manager.control.claims import Claims
-from flota.manager.control.signatures import Fetch
+from flota.manager.operations.operation import Operation, Operations, commit
 from flota.manager.raft.interface import MemberStatus
-from flota.manager.store import Conflict, NameTaken, Store, Transaction, TransactionTooLarge
-from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, NoLeader, OutOfSequence
+from flota.manager.store import Store, Transaction
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FlotaError, InvalidArgument, NoLeader
 from flota.rpc.idempotency import id_for
 from flota.rpc.staleness import mark_stale, why_stale
 from flota.v1 import control_pb2_grpc
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import NodeUsage
-from flota.v1.types_pb2 import Version
 
 R = TypeVar("R")
 
@@ -45,18 +44,16 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         own_node_id: str = "",
         *,
         usage: Callable[[str], NodeUsage | None] = lambda _: None,
-        signatures: Fetch | None = None,
+        operations: Operations | None = None,
     ) -> None:
-        """`members` is Raft's view of its group; `rng` makes ids; `usage` tells how full a node is; `signatures`
-        fetches those of an image."""
-        self._signatures = signatures
+        """`members` is Raft's view of its group; `rng` makes ids; `usage` tells how full a node is."""
+        self._operations = operations or Operations(store, clock, rng)
         self._store = store
         self._clock = clock
         self._rng = rng
         self._members = members
         self._own_node_id = own_node_id
         self._usage = usage
-        self._claims = Claims()
         self._streams: set[Stream] = set()
 
     async def _fresh(self) -> Store:
@@ -78,19 +75,16 @@ class ControlBase(control_pb2_grpc.ControlServicer):
 
     async def _commit(self, change: Callable[[Transaction], R]) -> R:
         """Run `change` in a transaction. Raises AlreadyExists, OutOfSequence, InvalidArgument (far too large)."""
-        try:
-            return await self._store.update(change)
-        except NameTaken as error:
-            raise AlreadyExists(str(error)) from None
-        except Conflict as error:
-            raise OutOfSequence(f"update out of sequence: {error}") from None
-        except TransactionTooLarge as error:
-            raise InvalidArgument(f"the request is too large: {error}") from None
+        return await commit(self._store, change)
+
+    async def _operate(self, change: Callable[[Transaction, Operation], R]) -> R:
+        """Run functions of `operations/` in one transaction, for the caller of this RPC."""
+        with self._operations.begin(current_caller()) as op:
+            return await op.commit(lambda tx: change(tx, op))
 
 
-def check_version(what: str, asked: Version, stored: Version) -> None:
-    """Refuse an update that does not rest on the newest state. `what` names the object. Raises OutOfSequence."""
-    if asked.index != stored.index:
-        raise OutOfSequence(
-            f"update out of sequence: {what} is at version {stored.index}, the request rests on version {asked.index}"
-        )
+def spec_of(word: str, request: Any) -> Any:
+    """Raises InvalidArgument for a request without a spec."""
+    if not request.HasField("spec"):
+        raise InvalidArgument(f"the request has no {word} spec")
+    return request.spec

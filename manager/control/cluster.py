@@ -7,12 +7,13 @@ from typing import Any
 
 from flota.manager.bootstrap import default_spec
 from flota.manager.ca import rotation
-from flota.manager.control.base import ControlBase, check_version
+from flota.manager.control.base import ControlBase
 from flota.manager.control.redaction import shown_cluster
-from flota.manager.control.registries import check_policy_known
-from flota.manager.control.rules import check_cluster_spec
-from flota.manager.control.signatures import check_required
 from flota.manager.controllers.addresses.grants import fits
+from flota.manager.operations.operation import check_version
+from flota.manager.operations.registries import check_policy_known
+from flota.manager.operations.rules import check_cluster_spec
+from flota.manager.operations.signatures import check_required
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text

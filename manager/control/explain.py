@@ -5,8 +5,8 @@ from typing import Any
 
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
-from flota.manager.control.lookup import find
 from flota.manager.control.redaction import shown_service, shown_task
+from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.rebalance import Move, plan
 from flota.manager.orchestrator.tasks import new_task
 from flota.manager.scheduler.demand import Demand

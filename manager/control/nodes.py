@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.ca.service import refusing
-from flota.manager.control.base import ControlBase, check_version
-from flota.manager.control.lookup import find, matching, name_of
-from flota.manager.control.rules import check_annotations
+from flota.manager.control.base import ControlBase
+from flota.manager.operations.lookup import find, matching, name_of
+from flota.manager.operations.operation import check_version
+from flota.manager.operations.rules import check_annotations
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument

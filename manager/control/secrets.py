@@ -1,49 +1,16 @@
-"""Secrets and configs: create, look, label, remove. Their content does not change; a new content is a new object.
+"""The calls about secrets and configs."""
 
-The two differ in how large they may be, and in that a secret's content is in no answer; all rules are one.
-"""
+from typing import Any, TypeVar
 
-from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
-
-from flota.manager.control.base import ControlBase, check_version
-from flota.manager.control.in_use import check_unused
-from flota.manager.control.lookup import find, matching
+from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.redaction import shown_secret
-from flota.manager.control.routes import routed_with
-from flota.manager.control.rules import check_annotations, check_file_head, check_file_spec
-from flota.manager.controllers.acme.facts import read
-from flota.manager.store import Reader, Transaction, View
-from flota.rpc.errors import AlreadyExists, InvalidArgument, NotFound
+from flota.manager.operations.files import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
+from flota.manager.operations.lookup import find, matching
+from flota.rpc.errors import NotFound
 from flota.v1 import control_pb2 as api
-from flota.v1.front_door import CERTIFICATE, DNS, PURPOSE, USERS, is_user, users_of
 from flota.v1.objects_pb2 import Config, Secret
-from flota.v1.types_pb2 import Annotations
 
 M = TypeVar("M", Secret, Config)
-
-
-@dataclass(frozen=True)
-class Kind(Generic[M]):
-    """What secrets and configs do not have in common."""
-
-    word: str
-    make: type[M]
-
-    def table(self, store: Any) -> Reader[M]:
-        """The objects of this kind in a store."""
-        table: Reader[M] = getattr(store, f"{self.word}s")
-        return table
-
-    def view(self, tx: Transaction) -> View[M]:
-        """The objects of this kind in a transaction."""
-        view: View[M] = getattr(tx, f"{self.word}s")
-        return view
-
-
-SECRET = Kind("secret", Secret)
-CONFIG = Kind("config", Config)
 
 
 class Secrets(ControlBase):
@@ -95,88 +62,17 @@ class Secrets(ControlBase):
         return api.RemoveConfigResponse()
 
     async def _create(self, kind: Kind[M], request: Any) -> M:
-        spec = _asked(kind, request)
-        check_file_spec(kind.word, spec)
-        if kind.word == SECRET.word:
-            _check_purpose(spec.annotations, spec.data)
-        created = kind.table(self._store).get(await self._commit(self._file_creation(kind, request)))
-        assert created is not None
-        return created
-
-    def _file_creation(self, kind: Kind[M], request: Any) -> Callable[[Transaction], str]:
-        """What creating one does within a transaction, whatever its content is; gives the id."""
-        spec = _asked(kind, request)
-        check_file_head(kind.word, spec)
-        id = self._id_for(request)
-
-        def change(tx: Transaction) -> str:
-            if kind.view(tx).get(id) is not None:
-                return id
-            name = spec.annotations.name
-            holder = kind.view(tx).by_name(name)
-            if holder is not None:
-                raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}")
-            made = kind.make(id=id)
-            made.spec.MergeFrom(spec)
-            tx.create(made)
-            return id
-
-        return change
+        spec, id = spec_of(kind.word, request), self._id_for(request)
+        made = await self._operate(lambda tx, op: create_file(tx, op, kind, spec, id))
+        return kind.table(self._store).get(id) or made
 
     async def _relabel(self, kind: Kind[M], reference: str, request: Any) -> M:
-        asked = _asked(kind, request)
-
-        def change(tx: Transaction) -> str:
-            stored = find(kind.view(tx), kind.word, reference)
-            name = stored.spec.annotations.name
-            check_version(f"{kind.word} {name}", request.version, stored.meta.version)
-            if asked.annotations.name not in ("", name) or (asked.data and asked.data != stored.spec.data):
-                raise InvalidArgument(f"{kind.word} {name}: only labels can change; a new content is a new {kind.word}")
-            changed = kind.make()
-            changed.CopyFrom(stored)
-            changed.spec.annotations.labels.clear()
-            changed.spec.annotations.labels.update(asked.annotations.labels)
-            check_annotations(changed.spec.annotations)
-            if kind.word == SECRET.word and changed.spec.annotations.labels.get(
-                PURPOSE
-            ) != stored.spec.annotations.labels.get(PURPOSE):
-                _check_purpose(changed.spec.annotations, changed.spec.data)
-            if changed != stored:
-                tx.update(changed)
-            return stored.id
-
-        updated = kind.table(self._store).get(await self._commit(change))
+        spec = spec_of(kind.word, request)
+        changed = await self._operate(lambda tx, op: relabel_file(tx, op, kind, reference, spec, request.version))
+        updated = kind.table(self._store).get(changed.id)
         if updated is None:
             raise NotFound(f"{kind.word} {reference} not found")
         return updated
 
     async def _remove(self, kind: Kind[M], reference: str) -> None:
-        def change(tx: Transaction) -> None:
-            found: M = find(kind.view(tx), kind.word, reference)
-            users = [*tx.services.by(kind.word, found.id), *routed_with(tx.services, kind.word, found)]
-            check_unused(kind.word, found.spec.annotations.name, found.id, users, self._claims)
-            tx.remove(found)
-
-        await self._commit(change)
-
-
-def _check_purpose(annotations: Annotations, data: bytes) -> None:
-    """What is for the front door goes to all nodes: it has to be what it says. Raises InvalidArgument."""
-    purpose = annotations.labels.get(PURPOSE)
-    if purpose is None:
-        return
-    if purpose not in (CERTIFICATE, USERS, DNS):
-        allowed = f"allowed are {CERTIFICATE}, {USERS} and {DNS}"
-        raise InvalidArgument.of(f"label {PURPOSE}", purpose, allowed)
-    if purpose == CERTIFICATE:
-        read(data)
-    elif purpose == USERS:
-        wrong = next((number for number, user in enumerate(users_of(data), 1) if not is_user(user)), 0)
-        if wrong or not users_of(data):
-            raise InvalidArgument(f"user {wrong or 1} of the list is not NAME:HASH, as `htpasswd -n NAME` writes it")
-
-
-def _asked(kind: Kind[M], request: Any) -> Any:
-    if not request.HasField("spec"):
-        raise InvalidArgument(f"the request has no {kind.word} spec")
-    return request.spec
+        await self._operate(lambda tx, op: remove_file(tx, op, kind, reference))

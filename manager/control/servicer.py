@@ -5,13 +5,19 @@ from flota.manager.control.checking import Checking
 from flota.manager.control.cluster import ClusterCalls
 from flota.manager.control.events import Events
 from flota.manager.control.explain import Explaining
+from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
 from flota.manager.control.revisions import Histories
+from flota.manager.control.secrets import Secrets
+from flota.manager.control.services import Services
 from flota.manager.control.tasks import Tasks
 from flota.manager.control.watch import Watch
 
 
 class Control(
+    Services,
+    Networks,
+    Secrets,
     Checking,
     Histories,
     Explaining,

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.control.base import ControlBase
-from flota.manager.control.lookup import find, matching
 from flota.manager.control.redaction import shown_task
+from flota.manager.operations.lookup import find, matching
 from flota.manager.store import Store
 from flota.rpc.answering import Encoded
 from flota.v1.control_pb2 import (

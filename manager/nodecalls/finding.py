@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from flota.manager.control.lookup import find
+from flota.manager.operations.lookup import find
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.objects_pb2 import Service, Task

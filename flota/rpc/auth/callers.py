@@ -65,8 +65,8 @@ _current: ContextVar[Caller] = ContextVar("caller")
 
 
 def current_caller() -> Caller:
-    """The caller of the RPC that this handler answers."""
-    return _current.get()
+    """The caller of the RPC that this handler answers. The gate sets it; a direct call from this process is local."""
+    return _current.get(LOCAL)
 
 
 def set_caller(caller: Caller) -> None:

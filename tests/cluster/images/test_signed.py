@@ -18,7 +18,7 @@ IMAGE = MadeImage([tar([directory("etc")])], {"Cmd": ["here"]}, compression="gzi
 async def test_a_service_gets_an_image_that_was_signed(store: ImageStore, guarded: Registry) -> None:
     cluster, key = Cluster(), SigningKey()
     await cluster.begin()
-    cluster.control._signatures = store.signatures
+    cluster.control._operations.registry = store
     digest = guarded.push(IMAGE, "signed:1")
 
     def change(spec: ServiceSpec) -> None:

@@ -3,7 +3,7 @@
 import pytest
 from google.protobuf import text_format
 
-from flota.manager.control.rules import check_cluster_spec
+from flota.manager.operations.rules import check_cluster_spec
 from flota.manager.raft.interface import MemberStatus
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, Unsupported

@@ -9,7 +9,6 @@ import grpc.aio
 import pytest
 
 from flota.manager.control.servicer import Control
-from flota.manager.store import Transaction
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import NoLeader, Undecided
 from flota.rpc.idempotency import IDEMPOTENCY_KEY, IdempotentCreates
@@ -53,8 +52,8 @@ class Losing(Control):
     lost = 0
     loses: Callable[[], Exception] = staticmethod(lambda: Undecided(f"leadership was lost. {Undecided.perhaps}"))
 
-    async def _commit(self, change: Callable[[Transaction], Any]) -> Any:
-        result = await super()._commit(change)
+    async def _operate(self, change: Callable[..., Any]) -> Any:
+        result = await super()._operate(change)
         if self.lost:
             self.lost -= 1
             raise self.loses()

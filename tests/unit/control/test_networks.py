@@ -3,7 +3,7 @@
 import pytest
 from google.protobuf import text_format
 
-from flota.manager.control.rules import check_network
+from flota.manager.operations.rules import check_network
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unsupported
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,

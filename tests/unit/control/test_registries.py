@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.control.rules import check_cluster_spec
+from flota.manager.operations.rules import check_cluster_spec
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.rules.images import comes_from
 from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest, UpdateServiceRequest

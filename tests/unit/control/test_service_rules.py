@@ -3,7 +3,7 @@
 import pytest
 from google.protobuf import text_format
 
-from flota.manager.control.rules import check_service
+from flota.manager.operations.rules import check_service
 from flota.rpc.errors import FlotaError, InvalidArgument, Unsupported
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.control.specs import refused, service_spec

@@ -42,7 +42,7 @@ class Registry:
 @pytest.fixture
 def registry(cluster: Cluster) -> Registry:
     made = Registry()
-    cluster.control._signatures = made.signatures
+    cluster.control._operations.registry = made
     return made
 
 

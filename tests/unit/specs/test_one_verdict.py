@@ -10,7 +10,7 @@ import pytest
 from flota.cli.commands.service_create import create
 from flota.cli.failures import BadFlag
 from flota.cli.service.flags import spec_of_flags
-from flota.manager.control.rules import check_service
+from flota.manager.operations.rules import check_service
 from flota.rpc.errors import FlotaError
 from flota.stacks.errors import ComposeError
 from tests.unit.stacks.help import stack

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.manager.control.rules import check_file_spec, check_network, check_service
+from flota.manager.operations.rules import check_file_spec, check_network, check_service
 from flota.rpc.errors import Unsupported
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.compose.writing import to_yaml

@@ -10,7 +10,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from ruamel.yaml import YAML
 
-from flota.manager.control.rules import check_network, check_service
+from flota.manager.operations.rules import check_network, check_service
 from flota.rpc.errors import Unsupported
 from flota.specs.rules.container import check_file
 from flota.stacks.compose.loading import Source, load

@@ -7,8 +7,8 @@ time the service is there.
 from typing import TypeVar
 
 from flota.manager.bootstrap import DEFAULT_NETWORK
-from flota.manager.control.claims import Claim
-from flota.manager.control.rules import check_files
+from flota.manager.operations.claims import Claim
+from flota.manager.operations.rules import check_files
 from flota.manager.store import Transaction, View
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.network_options import BRIDGE, PREDEFINED

@@ -23,6 +23,11 @@ def check_registry_allowed(tx: Transaction, spec: ServiceSpec, before: ServiceSp
             )
 
 
+def is_allowed(tx: Transaction, image: str) -> bool:
+    cluster = next(iter(tx.clusters), None)
+    return cluster is None or not cluster.spec.allowed_registries or comes_from(image, cluster.spec.allowed_registries)
+
+
 def _images(spec: ServiceSpec) -> list[str]:
     """What it runs, and what is mounted."""
     container = spec.task.container

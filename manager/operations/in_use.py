@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from flota.manager.control.claims import Claims
+from flota.manager.operations.claims import Claims
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.objects_pb2 import Service
 

@@ -1,0 +1,34 @@
+"""Stored users: a loop writes with the rights that the user who asked for it has at the time of the write."""
+
+from dataclasses import replace
+
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import PermissionDenied
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.users_pb2 import Owner
+
+
+def owner_of(caller: Caller) -> Owner:
+    """What to store with work that is done later for `caller`."""
+    return Owner(user=caller.user, serial=caller.serial)
+
+
+def caller_of(owner: Owner, address: str = "") -> Caller:
+    """The caller for `Operations.begin`. It has no role until `current_rights` looks that up."""
+    if not owner.user:
+        return Caller(Kind.CALLER_LOCAL, address=address)
+    return Caller(Kind.CALLER_USER, address=address, user=owner.user, serial=owner.serial)
+
+
+def current_rights(tx: Transaction, caller: Caller) -> Caller:
+    """`caller` with the role and stacks that `tx` sees. Raises PermissionDenied for a removed user."""
+    if caller.kind != Kind.CALLER_USER:
+        return caller
+    cluster = next(iter(tx.clusters), None)
+    user = cluster.users.get(caller.user) if cluster is not None else None
+    if cluster is None or user is None or user.serial != caller.serial:
+        raise PermissionDenied(f"user {caller.user} was removed, or has another certificate now")
+    # A removal of the user that is applied first makes this transaction run again.
+    tx.require(cluster)
+    return replace(caller, user_role=user.role, stacks=frozenset(user.stacks))

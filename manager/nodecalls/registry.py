@@ -1,0 +1,19 @@
+"""Registry lookups for the leader: the worker on the leader's machine makes them."""
+
+from flota.manager.nodecalls.calls import NodeCalls
+from flota.v1.local_pb2 import GetSignaturesRequest, GetSignaturesResponse, ResolveImageRequest, ResolveImageResponse
+
+
+class WorkerRegistry:
+    """Implements `operations.pins.Registry`."""
+
+    def __init__(self, nodes: NodeCalls, node_id: str) -> None:
+        self._nodes, self._node_id = nodes, node_id
+
+    async def resolve(self, reference: str, registry_auth: str) -> ResolveImageResponse:
+        request = ResolveImageRequest(reference=reference, registry_auth=registry_auth)
+        return await self._nodes.ask(self._node_id, "/flota.v1.Agent/ResolveImage", request, ResolveImageResponse)
+
+    async def signatures(self, reference: str, registry_auth: str) -> GetSignaturesResponse:
+        request = GetSignaturesRequest(reference=reference, registry_auth=registry_auth)
+        return await self._nodes.ask(self._node_id, "/flota.v1.Agent/GetSignatures", request, GetSignaturesResponse)

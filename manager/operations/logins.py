@@ -1,0 +1,23 @@
+"""The registry login that is stored with a service (--with-registry-auth): it goes to its own registry only."""
+
+from flota.v1.image_references import ImageReference
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+def login_for(spec: ServiceSpec, before: ServiceSpec | None) -> str:
+    """The login that `spec` brings, else the stored one while the image stays with the same registry.
+
+    Logins are never shown, so a client that reads, changes and writes a spec cannot send the stored one again.
+    """
+    container = spec.task.container
+    if container.registry_auth or before is None:
+        return container.registry_auth
+    stored = before.task.container
+    return stored.registry_auth if same_registry(container.image, stored.image) else ""
+
+
+def same_registry(image: str, other: str) -> bool:
+    try:
+        return ImageReference.parse(image).host.lower() == ImageReference.parse(other).host.lower()
+    except ValueError:
+        return False

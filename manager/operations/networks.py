@@ -1,0 +1,102 @@
+"""Create and remove networks, inside a transaction. The allocator assigns subnets and VXLAN identifiers afterwards."""
+
+import ipaddress
+from collections.abc import Iterable
+
+from flota.manager.bootstrap import DEFAULT_NETWORK
+from flota.manager.operations.in_use import check_unused
+from flota.manager.operations.lookup import find
+from flota.manager.operations.operation import Operation
+from flota.manager.operations.references import publishes
+from flota.manager.operations.rules import check_network
+from flota.manager.store import Transaction
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from flota.v1.network_options import PARENT_OPTION, apply_default, is_in_lan
+from flota.v1.objects_pb2 import Network
+from flota.v1.specs_pb2 import NetworkSpec
+from flota.v1.task_states import is_terminal, task_name
+
+
+def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = "") -> Network:
+    """A new network. If `id` exists, this is a retry and nothing changes.
+
+    Raises InvalidArgument, PermissionDenied, AlreadyExists, Unsupported.
+    """
+    if id and (existing := tx.networks.get(id)) is not None:
+        return existing
+    name = spec.annotations.name
+    op.record("CreateNetwork", name)
+    check_network(spec)
+    network = Network(id=id or op.new_id(), spec=spec)
+    network.spec.driver.name = spec.driver.name or "overlay"
+    if (cluster := next(iter(tx.clusters), None)) is not None:
+        apply_default(network.spec, cluster.spec)
+    if (holder := tx.networks.by_name(name)) is not None:
+        raise AlreadyExists(f"network name {name!r} is taken by network {holder.id}")
+    _check_single_ingress(spec, tx.networks)
+    _check_no_overlap(spec, tx.networks)
+    if is_in_lan(spec):
+        tx.check_level("a network in the nodes' LAN", 3)
+        _check_parent(spec, tx.networks)
+    tx.create(network)
+    return network
+
+
+def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
+    """Remove a network that nothing uses. Raises NotFound, PermissionDenied, FailedPrecondition (names its users)."""
+    network = find(tx.networks, "network", reference)
+    name = network.spec.annotations.name
+    op.record("RemoveNetwork", name)
+    if name == DEFAULT_NETWORK:
+        raise FailedPrecondition(f"network {name} is the default network: it cannot be removed")
+    if network.spec.ingress:
+        users = [service for service in tx.services if publishes(service.spec)]
+    else:
+        users = tx.services.by("network", network.id)
+    check_unused("network", name, network.id, users, op.claims)
+    tasks = [task for task in tx.tasks.by("network", network.id) if not is_terminal(task)]
+    if tasks:
+        count = "1 task that has" if len(tasks) == 1 else f"{len(tasks)} tasks that have"
+        raise FailedPrecondition(
+            f"network {name} is in use by {count} not stopped yet, for example {task_name(tasks[0])}"
+        )
+    tx.remove(network)
+
+
+def _check_single_ingress(spec: NetworkSpec, networks: Iterable[Network]) -> None:
+    """There is one network of published ports at most. Raises AlreadyExists."""
+    there = next((network for network in networks if network.spec.ingress), None) if spec.ingress else None
+    if there is not None:
+        raise AlreadyExists(
+            f"network {there.spec.annotations.name} is the ingress network already, and there can be only one: "
+            "remove it first"
+        )
+
+
+def _check_parent(spec: NetworkSpec, networks: Iterable[Network]) -> None:
+    """The networks on one device of the nodes have one driver, as the kernel demands. Raises AlreadyExists."""
+    parent = spec.driver.options[PARENT_OPTION]
+    for network in networks:
+        driver = network.spec.driver
+        if is_in_lan(network.spec) and driver.options[PARENT_OPTION] == parent and driver.name != spec.driver.name:
+            raise AlreadyExists(
+                f"the device {parent} has the {driver.name} network {network.spec.annotations.name}: it cannot have "
+                f"one of the driver {spec.driver.name}, too"
+            )
+
+
+def _check_no_overlap(spec: NetworkSpec, networks: Iterable[Network]) -> None:
+    """No subnet of `spec` overlaps one that a network has or asks for."""
+    asked = [ipaddress.ip_network(config.subnet) for config in spec.ipam if config.subnet]
+    if not asked:
+        return
+    for network in networks:
+        for config in network.ipam or network.spec.ipam:
+            if not config.subnet:
+                continue
+            used = ipaddress.ip_network(config.subnet, strict=False)
+            for subnet in asked:
+                if subnet.overlaps(used):
+                    raise InvalidArgument.of(
+                        "subnet", str(subnet), f"it overlaps {used} of network {network.spec.annotations.name}"
+                    )

@@ -1,0 +1,148 @@
+"""Runs changes for one caller: transactions, dry runs, the registry lookups between attempts, and audit records."""
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from random import Random
+from typing import TypeVar
+
+from flota.manager.access.audit import Action, Audit
+from flota.manager.access.owners import current_rights
+from flota.manager.clock import Clock
+from flota.manager.operations.claims import Claim, Claims
+from flota.manager.operations.pins import Registry, pin_all
+from flota.manager.operations.signatures import Proofs, Unproven, prove
+from flota.manager.store import Conflict, NameTaken, Store, Transaction, TransactionTooLarge
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, OutOfSequence, TurnedAway
+from flota.v1.ids import new_id
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Version
+
+R = TypeVar("R")
+
+
+@dataclass
+class Operations:
+    """What all operations of one manager share. Without `registry` no tag is resolved and no signature is found."""
+
+    store: Store
+    clock: Clock
+    rng: Random
+    registry: Registry | None = None
+    audit: Audit | None = None
+    claims: Claims = field(default_factory=Claims)
+
+    @contextmanager
+    def begin(self, caller: Caller) -> Iterator["Operation"]:
+        """An operation for `caller`. Objects that it refers to cannot be removed until the block ends."""
+        with self.claims.open() as claim:
+            yield Operation(self, caller, claim)
+
+
+class Operation:
+    """One caller's change, which may take several attempts."""
+
+    def __init__(self, shared: Operations, caller: Caller, claim: Claim) -> None:
+        self._shared, self._store, self._caller = shared, shared.store, caller
+        self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
+        self.proofs: Proofs = {}
+        # What the current attempt has done, or is doing.
+        self._actions: list[Action] = []
+
+    def now(self) -> float:
+        """Wall time in seconds."""
+        return self._shared.clock.now()
+
+    def new_id(self) -> str:
+        return new_id(self.rng)
+
+    def next_version(self) -> int:
+        """A spec version larger than all before; the index of the Raft entry is not known yet."""
+        return self._store.index + 1
+
+    def caller_in(self, tx: Transaction) -> Caller:
+        """The caller with the rights that `tx` sees. Raises PermissionDenied for a removed user."""
+        return current_rights(tx, self._caller)
+
+    def record(self, call: str, subject: str) -> None:
+        """Name the action that begins, for the audit log."""
+        self._actions.append(Action(call, subject))
+
+    async def pin_images(
+        self,
+        specs: Sequence[ServiceSpec],
+        logins: Mapping[str, str] | None = None,
+        fallback: Mapping[str, ServiceSpec] | None = None,
+    ) -> list[str]:
+        """Resolve the specs' tags to digests, in place; returns warnings. See `pins.pin_all`."""
+        if self._shared.registry is None:
+            return []
+        return await pin_all(self._store.trial(), self._shared.registry, specs, logins or {}, fallback or {})
+
+    async def commit(self, change: Callable[[Transaction], R]) -> R:
+        """Run `change` in a transaction, together with the audit records of what it does.
+
+        Raises what `change` raises, AlreadyExists, OutOfSequence, InvalidArgument (too large).
+        """
+        audit, written = self._shared.audit, False
+
+        def audited(tx: Transaction) -> R:
+            nonlocal written
+            self._actions.clear()
+            result = change(tx)
+            written = audit is not None and audit.write_with(tx, self._caller, self._actions)
+            return result
+
+        try:
+            result = await self._with_signatures(lambda: commit(self._store, audited))
+        except FlotaError as error:
+            if audit is not None and self._actions and not isinstance(error, TurnedAway):
+                audit.failed(self._caller, self._actions[-1], str(error))
+            raise
+        if audit is not None and written:
+            audit.committed(self._actions)
+        return result
+
+    async def trial(self) -> Transaction:
+        """A transaction on the newest state that is never committed."""
+        await self._store.catch_up()
+        return self._store.trial()
+
+    async def attempt(self, tx: Transaction, change: Callable[[Transaction], R]) -> R:
+        """Run one operation on a trial transaction. `change` runs again after each signature that it lacked."""
+
+        async def once() -> R:
+            self._actions.clear()
+            return change(tx)
+
+        return await self._with_signatures(once)
+
+    async def _with_signatures(self, attempt: Callable[[], Awaitable[R]]) -> R:
+        while True:
+            try:
+                return await attempt()
+            except Unproven as needed:
+                if self._shared.registry is None:
+                    raise
+                await prove(needed, self._shared.registry.signatures, self.proofs)
+
+
+async def commit(store: Store, change: Callable[[Transaction], R]) -> R:
+    """`Store.update` with errors for users: AlreadyExists, OutOfSequence, InvalidArgument (too large)."""
+    try:
+        return await store.update(change)
+    except NameTaken as error:
+        raise AlreadyExists(str(error)) from None
+    except Conflict as error:
+        raise OutOfSequence(f"update out of sequence: {error}") from None
+    except TransactionTooLarge as error:
+        raise InvalidArgument(f"the request is too large: {error}") from None
+
+
+def check_version(what: str, asked: Version | None, stored: Version) -> None:
+    """Refuse an update that is based on an older state; None accepts any. Raises OutOfSequence."""
+    if asked is not None and asked.index != stored.index:
+        raise OutOfSequence(
+            f"update out of sequence: {what} is at version {stored.index}, the request rests on version {asked.index}"
+        )

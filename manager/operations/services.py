@@ -1,0 +1,188 @@
+"""Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
+
+from flota.manager.clock import seconds, timestamp
+from flota.manager.operations.admission import check_known_to_all, check_ports_free
+from flota.manager.operations.logins import login_for
+from flota.manager.operations.lookup import find
+from flota.manager.operations.operation import Operation, check_version
+from flota.manager.operations.references import require_ingress, resolve
+from flota.manager.operations.registries import check_registry_allowed
+from flota.manager.operations.revisions import go_to, record, revision_of
+from flota.manager.operations.routes import check_routes_free
+from flota.manager.operations.rules import check_service
+from flota.manager.operations.signatures import check_signed
+from flota.manager.store import Transaction
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
+from flota.specs.defaults import mode_of, with_defaults
+from flota.v1.made_up_names import made_up_name
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import UpdateStatus, Version
+
+_JOBS = ("replicated_job", "global_job")
+# A service's present spec is not on all its tasks yet, or failed on the way there.
+_NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
+_PAUSED = (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+
+
+def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "") -> Service:
+    """A new service; one without a name gets a random one. If `id` exists, this is a retry and nothing changes.
+
+    Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
+    """
+    if id and (existing := tx.services.get(id)) is not None:
+        return existing
+    asked = ServiceSpec()
+    asked.CopyFrom(spec)
+    name = asked.annotations.name or made_up_name(op.rng, lambda name: tx.services.by_name(name) is not None)
+    asked.annotations.name = name
+    op.record("CreateService", name)
+    check_service(asked)
+    if (holder := tx.services.by_name(name)) is not None:
+        raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}")
+    service = Service(id=id or op.new_id(), spec=with_defaults(asked))
+    resolve(tx, service.spec, op.claim)
+    _admit(tx, op, service, None)
+    service.spec_version.index = op.next_version()
+    if mode_of(service.spec) in _JOBS:
+        _begin_run(service, op.now())
+    tx.create(service)
+    record(tx, service, "created", op.now())
+    return service
+
+
+def update_service(
+    tx: Transaction, op: Operation, reference: str, spec: ServiceSpec, version: Version | None = None
+) -> Service:
+    """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
+
+    Raises what `create_service` raises, OutOfSequence, Unsupported (another name or mode), FailedPrecondition.
+    """
+    stored = _stored(tx, op, "UpdateService", reference)
+    name = stored.spec.annotations.name
+    check_service(spec)
+    check_version(f"service {name}", version, stored.meta.version)
+    if spec.annotations.name != name:
+        raise Unsupported(f"service {name} cannot be renamed to {spec.annotations.name!r}: create another one")
+    if mode_of(spec) != mode_of(stored.spec):
+        raise Unsupported(f"the mode of service {name} cannot be changed: it is {mode_of(stored.spec)}")
+    changed = Service()
+    changed.CopyFrom(stored)
+    changed.spec.CopyFrom(with_defaults(spec))
+    changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
+    resolve(tx, changed.spec, op.claim)
+    if changed.spec != stored.spec:
+        _admit(tx, op, changed, stored)
+    # Compared again: pinning a signed image may have led to the stored spec.
+    if changed.spec == stored.spec and stored.update_status.state not in _PAUSED:
+        return stored
+    changed.ClearField("update_status")
+    if changed.spec != stored.spec:
+        _begin_update(op, changed, stored)
+        record(tx, stored, "created", seconds(stored.meta.created_at))
+        record(tx, changed, "updated", op.now())
+    tx.update(changed)
+    return changed
+
+
+def _begin_update(op: Operation, changed: Service, stored: Service) -> None:
+    # A sleeping service wakes, so that the user sees at once whether the change works.
+    changed.ClearField("asleep_since")
+    if not (stored.HasField("previous_spec") and stored.update_status.state in _NOT_COMPLETED):
+        # Otherwise the target of a rollback stays the newest spec that completed.
+        changed.previous_spec.CopyFrom(stored.spec)
+        changed.previous_spec_version.CopyFrom(stored.spec_version)
+    changed.spec_version.index = op.next_version()
+    if mode_of(changed.spec) in _JOBS and changed.spec.task != stored.spec.task:
+        _begin_run(changed, op.now())
+
+
+def roll_back_service(
+    tx: Transaction, op: Operation, reference: str, revision: int = 0, version: Version | None = None
+) -> Service:
+    """Return to the previous spec, or to a numbered revision. It is checked like an update, and raises the same."""
+    stored = _stored(tx, op, "UpdateService", reference)
+    name = stored.spec.annotations.name
+    check_version(f"service {name}", version, stored.meta.version)
+    changed = Service()
+    changed.CopyFrom(stored)
+    if revision:
+        target = revision_of(tx, stored, revision)
+        go_to(changed, target.spec, target.spec_version)
+    elif stored.HasField("previous_spec"):
+        go_to(changed, stored.previous_spec, stored.previous_spec_version)
+    else:
+        raise FailedPrecondition(f"service {name} has no previous spec to go back to")
+    require_ingress(tx, changed.spec, op.claim)
+    _admit(tx, op, changed, stored)
+    _begin_rollback(op, changed, stored, revision)
+    tx.update(changed)
+    return changed
+
+
+def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: int) -> None:
+    changed.ClearField("asleep_since")
+    changed.ClearField("update_status")
+    if stored.update_status.state == UpdateStatus.STATE_PAUSED:
+        # A rollback does not go back to what has failed; `rollback --to` still can.
+        changed.ClearField("previous_spec")
+        changed.ClearField("previous_spec_version")
+    else:
+        changed.previous_spec.CopyFrom(stored.spec)
+        changed.previous_spec_version.CopyFrom(stored.spec_version)
+    if mode_of(stored.spec) in _JOBS:
+        _begin_run(changed, op.now())
+        return
+    changed.update_status.state = UpdateStatus.STATE_ROLLBACK_STARTED
+    changed.update_status.started_at.CopyFrom(timestamp(op.now()))
+    changed.update_status.message = "manually requested rollback" + (f" to revision {revision}" if revision else "")
+
+
+def remove_service(tx: Transaction, op: Operation, reference: str) -> None:
+    """Remove a service and its history; the orchestrators then stop its tasks. Raises NotFound, PermissionDenied."""
+    service = _stored(tx, op, "RemoveService", reference)
+    tx.remove(service)
+    if (history := tx.histories.get(service.id)) is not None:
+        tx.remove(history)
+
+
+def _stored(tx: Transaction, op: Operation, call: str, reference: str) -> Service:
+    """The service that `call` is about to change."""
+    service = find(tx.services, "service", reference)
+    op.record(call, service.spec.annotations.name)
+    return service
+
+
+def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
+    """Every check on a resolved spec, however it came about. Images that need a signature are pinned."""
+    spec, before = service.spec, stored.spec if stored is not None else None
+    check_registry_allowed(tx, spec, before)
+    check_signed(tx, spec, op.proofs, before)
+    _check_no_cycle(tx, spec)
+    check_known_to_all(tx, spec)
+    check_ports_free(tx, service.id, spec)
+    check_routes_free(tx, service.id, spec)
+
+
+def _begin_run(service: Service, now: float) -> None:
+    service.job_status.iteration.index += 1
+    service.job_status.last_execution.CopyFrom(timestamp(now))
+
+
+def _check_no_cycle(tx: Transaction, spec: ServiceSpec) -> None:
+    """Refuse services that wait for each other: none would ever start. Raises InvalidArgument."""
+    own = spec.annotations.name
+    for dependency in spec.depends_on:
+        # Names that lead from the dependency to where the search is.
+        paths = [[dependency.service]]
+        seen = {dependency.service}
+        while paths:
+            path = paths.pop()
+            other = tx.services.by_name(path[-1])
+            for further in other.spec.depends_on if other is not None else ():
+                if further.service == own:
+                    way = " → ".join([*path, own])
+                    raise InvalidArgument.of("dependency", dependency.service, f"it depends on {own} itself: {way}")
+                if further.service not in seen:
+                    seen.add(further.service)
+                    paths.append([*path, further.service])
