@@ -10,6 +10,21 @@ from types import ModuleType
 
 # Former name → current name, both below `flota`.
 MOVED = {
+    "cli.convergence": "specs.convergence",
+    "cli.image_pins": "client.image_pins",
+    "cli.lookup": "client.lookup",
+    "cli.output.human": "client.human",
+    "cli.reconnect": "client.reconnect",
+    "cli.registry_auth": "client.registry_auth",
+    "cli.retry_update": "client.retry",
+    "cli.staleness": "client.staleness",
+    "cli.waiting": "client.waiting",
+    "dashboard.command": "cli.commands.dashboard",
+    "gateway.translation.detaching": "specs.syntax.detach_keys",
+    "gateway.translation.responses": "specs.docker_api.responses",
+    "gateway.translation.shapes": "specs.docker_api.shapes",
+    "gateway.translation.shown_spec": "specs.docker_api.shown_spec",
+    "gateway.translation.values": "specs.docker_api.values",
     "manager.acme": "manager.controllers.acme",
     "manager.addresses": "manager.controllers.addresses",
     "manager.audit": "manager.access.audit",

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.failures import CommandFailed
-from flota.cli.lookup import fail_with
+from flota.cli.failures import fail_with
+from flota.client.errors import ClientError
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -18,13 +18,13 @@ async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str],
     """Call `act` for each and print what it returns. Raises CommandFailed with all that went wrong."""
     import grpc
 
-    from flota.cli.session import failure_of
+    from flota.client.session import failure_of
 
     failures = []
     for each in wanted:
         try:
             line = await act(each)
-        except CommandFailed as failure:
+        except ClientError as failure:
             failures.append(str(failure))
         except grpc.aio.AioRpcError as error:
             failures.append(str(failure_of(error, session.host)))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from flota.cli.build_context import tar_of
 from flota.cli.content import read_content
 from flota.cli.failures import CommandFailed
+from flota.cli.session import warn
 from flota.specs.syntax.dockerfile import LARGEST, images_in
 from flota.v1.local_pb2 import BuildImageRequest
 
@@ -95,7 +96,7 @@ def _found(directory: Path, path: Path) -> tuple[str, bytes]:
 
 def _credentials(dockerfile: bytes, arguments: Mapping[str, str], target: str) -> dict[str, str]:
     """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
-    from flota.cli.registry_auth import credentials_for
+    from flota.client.registry_auth import credentials_for
     from flota.v1.image_references import ImageReference
 
     found = {}
@@ -103,6 +104,6 @@ def _credentials(dockerfile: bytes, arguments: Mapping[str, str], target: str) -
         # The node refuses invalid names.
         with suppress(ValueError):
             host = ImageReference.parse(name).host
-            if host not in found and (auth := credentials_for(name)):
+            if host not in found and (auth := credentials_for(name, warn)):
                 found[host] = auth
     return found

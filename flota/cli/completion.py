@@ -103,8 +103,8 @@ def _asked(ctx: click.Context, ask: Callable[[Session], Awaitable[Iterable[str]]
     import asyncio
     import os
 
-    from flota.cli.main import DEFAULT_HOST
-    from flota.cli.session import Session, socket_path
+    from flota.cli.session import Session
+    from flota.client.session import DEFAULT_HOST, socket_path
 
     async def names() -> Iterable[str]:
         host = ctx.find_root().params.get("host") or os.environ.get("FLOTA_HOST") or DEFAULT_HOST

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.failures import CommandFailed
-from flota.cli.reconnect import until_true
+from flota.client.reconnect import until_true
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -69,7 +69,7 @@ async def _read(session: Session, node: Node, left: dict[str, Task], hear: Calla
 
 async def _why(session: Session, left: dict[str, Task]) -> str:
     """The remaining tasks, and why their replacements are not ready."""
-    from flota.cli.output.tasks import display_name
+    from flota.client.summaries import display_name
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
     from flota.v1.types_pb2 import TaskState
 

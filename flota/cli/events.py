@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli.failures import BadFlag
-from flota.cli.reconnect import until_true
+from flota.client.reconnect import until_true
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 

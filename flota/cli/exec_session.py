@@ -18,7 +18,7 @@ from typing import Any
 
 from flota.cli import terminal
 from flota.cli.failures import CommandFailed
-from flota.gateway.translation.detaching import Detaching
+from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterable
 
 import click
+
+from flota.client.errors import ClientError, InvalidInput
 
 # What protobuf says of a number that a message's field cannot hold.
 _OUT_OF_RANGE = "Value out of range: "
@@ -20,7 +23,7 @@ USAGE = 125
 INTERRUPTED = 130
 
 
-class CommandFailed(Exception):
+class CommandFailed(ClientError):
     """The command failed; the message is for the user."""
 
     def __init__(self, message: str, status: int = FAILED) -> None:
@@ -28,7 +31,7 @@ class CommandFailed(Exception):
         self.status = status
 
 
-class BadFlag(CommandFailed):
+class BadFlag(CommandFailed, InvalidInput):
     """A flag's value is wrong."""
 
     def __init__(self, message: str) -> None:
@@ -59,6 +62,8 @@ def describe(error: BaseException) -> tuple[str, int]:
         return f"flota: {error.format_message()}", error.exit_code
     if isinstance(error, CommandFailed):
         return f"flota: {error}", error.status
+    if isinstance(error, ClientError):
+        return f"flota: {error}", USAGE if isinstance(error, InvalidInput) else FAILED
     if isinstance(error, BaseExceptionGroup):
         return describe(error.exceptions[0])
     grpc = sys.modules.get("grpc")
@@ -79,3 +84,9 @@ def _usage(error: click.UsageError) -> str:
     else:
         message = " ".join(error.format_message().split()).rstrip(".") + "."
     return f"{path}: {message[:1].lower()}{message[1:]} See '{path} --help'."
+
+
+def fail_with(failures: Iterable[str]) -> None:
+    """Raise CommandFailed with a line for each failure, if any."""
+    if lines := list(failures):
+        raise CommandFailed("\nflota: ".join(lines))

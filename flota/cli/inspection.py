@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from flota.cli import lookup
-from flota.cli.failures import BadFlag
+from flota.cli.failures import BadFlag, fail_with
+from flota.client import lookup
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -37,4 +37,4 @@ async def inspect_each(
         from flota.cli.output.objects import print_objects
 
         print_objects(map(shape, found), form)
-    lookup.fail_with(failures)
+    fail_with(failures)

@@ -1,37 +1,30 @@
 """Prints logs with the task of each line, in order, also across a change of leader.
 
-`Writer` prints, `follow` makes the requests. Lines go to the stream that the container wrote to: standard output or
-standard error.
+Lines go to the stream that the container wrote to: standard output or standard error.
 """
 
 from __future__ import annotations
 
-import asyncio
 import datetime
 import itertools
 import re
 import sys
-import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.cli.output.human import short_id
+from flota.client.human import short_id
+from flota.client.logs import LineSink
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import NANO, parse_duration
-from flota.v1.logs_pb2 import LogContext, LogMessage, LogOptions, LogSelector, LogStream, SubscribeLogsRequest
+from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.v1.objects_pb2 import Task
 
-# Without a leader the stream breaks; another manager takes over well within this time.
-_RECONNECT_SECONDS = 30.0
-_RETRY_SECONDS = 0.2
 _COLOURS = (36, 33, 32, 35, 34, 96, 93, 92, 95, 94)
-# An unfinished line is printed once it has this length.
-_LONGEST_LINE = 1 << 20
 SINCE_FORM = "a duration such as 10m, a time such as 2026-01-31T13:45:00Z, or seconds since 1970 are needed"
 _UNIX = re.compile(r"(\d{1,11})(?:\.(\d{1,9}))?", re.ASCII)
 _TIME = re.compile(
@@ -83,35 +76,25 @@ class Style:
 
 
 @dataclass
-class Writer:
+class Writer(LineSink):
     """Prints messages. Only whole lines: parts are buffered until the line is complete."""
 
     session: Session
     style: Style
     _authors: dict[str, tuple[bytes, bytes]] = field(default_factory=dict)
     _hostnames: dict[str, str] = field(default_factory=dict)
-    _parts: dict[tuple[str, int], tuple[LogMessage, bytes]] = field(default_factory=dict)
     _warned: set[str] = field(default_factory=set)
     _colours: itertools.cycle[int] = field(default_factory=lambda: itertools.cycle(_COLOURS))
+
+    def __post_init__(self) -> None:
+        super().__init__()
 
     async def write(self, message: LogMessage) -> None:
         """Print a message, or buffer it if its line is incomplete."""
         if self.style.raw:
             self._out(message, message.data)
-            return
-        key = (message.context.task_id, message.stream)
-        first, before = self._parts.pop(key, (message, b""))
-        data = before + message.data
-        if not data.endswith(b"\n") and len(data) < _LONGEST_LINE:
-            self._parts[key] = first, data
-            return
-        await self.show_line(first, data)
-
-    async def finish(self) -> None:
-        """Print the unfinished lines."""
-        for message, data in self._parts.values():
-            await self.show_line(message, data)
-        self._parts.clear()
+        else:
+            await super().write(message)
 
     def warn(self, text: str) -> None:
         """Print a warning, once."""
@@ -205,45 +188,3 @@ def details_of(task: Task) -> str:
 def _stamp(timestamp: Timestamp) -> str:
     moment = datetime.datetime.fromtimestamp(timestamp.seconds, datetime.UTC)
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{timestamp.nanos:09d}Z"
-
-
-async def follow(session: Session, selector: LogSelector, options: LogOptions, writer: Writer) -> None:
-    """Print existing lines and, with options.follow, new ones, until the stream ends.
-
-    A followed stream that breaks is reopened at the same position; no line is printed twice.
-    """
-    import grpc
-
-    # Time of the last line of each task's streams: now, and before this stream was opened.
-    heard: dict[tuple[str, int], int] = {}
-    before: dict[tuple[str, int], int] = {}
-    deadline = 0.0
-    try:
-        while True:
-            try:
-                stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=options))
-                async for answer in stream:
-                    deadline = time.monotonic() + _RECONNECT_SECONDS
-                    for warning in answer.warnings:
-                        writer.warn(warning)
-                    for message in answer.messages:
-                        key, moment = (message.context.task_id, message.stream), message.timestamp.ToNanoseconds()
-                        if moment > before.get(key, -1):
-                            heard[key] = moment
-                            await writer.write(message)
-                    writer.flush()
-                return
-            except grpc.aio.AioRpcError as error:
-                # On the first attempt, report errors at once.
-                gone = error.code() == grpc.StatusCode.UNAVAILABLE and options.follow
-                if not gone or time.monotonic() > deadline:
-                    raise
-            before = dict(heard)
-            if heard:
-                oldest = min(heard.values())
-                options.since.CopyFrom(Timestamp(seconds=oldest // NANO, nanos=oldest % NANO))
-                options.ClearField("tail")
-            await asyncio.sleep(_RETRY_SECONDS)
-    finally:
-        await writer.finish()
-        writer.flush()

@@ -14,9 +14,8 @@ import click
 from flota.cli.failures import report
 from flota.cli.groups import Group, Lazy
 from flota.cli.screen import guarded
+from flota.client.session import DEFAULT_HOST
 
-# The same as flota.rpc.channels.DEFAULT_HOST; importing that would import gRPC.
-DEFAULT_HOST = "unix:///run/flota/flota.sock"
 # Set by the shells' completion scripts (flota completion).
 COMPLETE_VARIABLE = "_FLOTA_COMPLETE"
 
@@ -48,8 +47,7 @@ COMMANDS = dict(
         _command("volume", "Manage volumes on the nodes"),
         _command("attach", "Attach the terminal to a task's main process"),
         _command("stats", "Show the resource usage of tasks, live"),
-        # This package may not import flota.dashboard: it is named here, and imported when the command is used.
-        ("dashboard", Lazy("flota.dashboard.command", "dashboard", "Open the dashboard in a browser")),
+        _command("dashboard", "Open the dashboard in a browser"),
         _command("monitoring", "Monitor the swarm with Prometheus and Grafana"),
         _command("image", "Manage images on this node"),
         _command("backup", "Back up the swarm's state, or restore it"),

@@ -99,10 +99,14 @@ def timeout_option(function: F) -> F:
 
 
 def _standstill(ctx: click.Context, param: click.Parameter, text: str) -> float | None:
-    from flota.cli.service.scalars import read_flag
+    from flota.cli.failures import BadFlag
+    from flota.specs.errors import BadValue
     from flota.specs.syntax.units import NANO, parse_duration
 
-    return (read_flag("timeout", parse_duration, text) / NANO) or None
+    try:
+        return (parse_duration(text) / NANO) or None
+    except BadValue as error:
+        raise BadFlag(error.of("--timeout")) from None
 
 
 def refused_option(name: str, why: str, is_flag: bool = False) -> Callable[[F], F]:

@@ -10,9 +10,10 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from flota.cli.output.human import decimal_size, natural, short_id
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.screen import order
+from flota.client.human import decimal_size, natural, short_id
+from flota.client.summaries import cpu_percent
 from flota.specs.syntax.units import format_size
 from flota.v1.tasks_pb2 import StatsRequest, StatsResponse, TaskStats
 
@@ -85,16 +86,6 @@ class Board:
             "BlockIO": f"{decimal_size(read)} / {decimal_size(written)}",
             "PIDs": stats.pids,
         }
-
-
-def cpu_percent(before: TaskStats | None, now: TaskStats) -> float:
-    """Percent of one processor between two samples; 0 without an earlier one."""
-    if before is None:
-        return 0.0
-    machine = now.cpu.machine - before.cpu.machine
-    if machine <= 0 or now.cpu.total < before.cpu.total:
-        return 0.0
-    return 100 * (now.cpu.total - before.cpu.total) / machine * now.cpu.processors
 
 
 async def _hostnames(session: Session) -> dict[str, str]:

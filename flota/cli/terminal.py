@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 
 from flota.cli.failures import BadFlag
-from flota.gateway.translation.detaching import keys_of
+from flota.specs.syntax.detach_keys import keys_of
 
 _PIECE = 16 << 10
 

@@ -15,8 +15,8 @@ import grpc
 import grpc.aio
 
 from flota.cli.failures import CommandFailed
-from flota.cli.session import failure_of, unreachable
 from flota.cli.upgrade_plan import Do, Picture, Plan, name_of
+from flota.client.session import failure_of, unreachable
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     ListNodesRequest,

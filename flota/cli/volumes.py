@@ -10,17 +10,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import click
 
-from flota.cli import completion, lookup
 from flota.cli.failures import CommandFailed
+from flota.client import lookup
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.v1.local_pb2 import CreateVolumeRequest, PruneVolumesRequest, PruneVolumesResponse
     from flota.v1.types_pb2 import Volume
-
-node_option = click.option(
-    "--node", default="", metavar="NODE", help="Node to ask instead of this one.", shell_complete=completion.nodes
-)
 
 # Limit of concurrent requests to nodes.
 _AT_ONCE = 32
@@ -84,7 +80,7 @@ async def asked_of(session: Session, reported: Iterable[Placed], sizes: bool, na
 async def _ask(session: Session, node_id: str, known: list[Placed], sizes: bool, name: str) -> list[Placed]:
     import grpc
 
-    from flota.cli.session import failure_of
+    from flota.client.session import failure_of
     from flota.v1.local_pb2 import ListVolumesRequest
     from flota.v1.volumes_pb2 import ListNodeVolumesRequest
 

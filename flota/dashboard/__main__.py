@@ -14,8 +14,8 @@ import grpc.aio
 
 from flota.base import child
 from flota.base.logging import configure
-from flota.cli.failures import CommandFailed
-from flota.cli.session import Session
+from flota.client.errors import ClientError
+from flota.client.session import Session
 from flota.dashboard.serving import serve_people
 from flota.rpc.auth.identity import Identity
 
@@ -44,7 +44,7 @@ async def _serve(daemon: str, listen: str, tls: Path, identity: Path) -> int:
     try:
         own = Identity(identity)
         await serve_people(session, listen, tls, own, lambda: _until_input_ends(own))
-    except (CommandFailed, OSError, grpc.aio.AioRpcError) as failure:
+    except (ClientError, OSError, grpc.aio.AioRpcError) as failure:
         return child.failed(str(failure))
     finally:
         await session.close()

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
 
 # Seconds until an unused link expires.
 LINK_SECONDS = 600.0

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 import grpc
 from aiohttp import web
 
-from flota.cli.failures import CommandFailed
-from flota.cli.output.human import capital
+from flota.client.errors import ClientError
+from flota.client.human import capital
 from flota.dashboard.pages import visitor_of
 
 _MOST_JOBS = 32
@@ -87,7 +87,7 @@ async def _run(job: Job, old: Job | None, work: Callable[[Job], Awaitable[None]]
             await asyncio.wait([old.task])
         await work(job)
         job.say("Done", "ok")
-    except CommandFailed as failure:
+    except ClientError as failure:
         job.say(capital(str(failure)), "bad")
     except grpc.aio.AioRpcError as error:
         job.say(capital(error.details() or error.code().name), "bad")

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from flota.cli.output.human import ago, decimal_size
+from flota.client.human import ago, decimal_size
 from flota.dashboard.figures import FAR, FAR_STEP, NEAR, STEP, Used
 
 WIDTH, HEIGHT = 600, 120

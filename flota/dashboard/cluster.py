@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from flota.base.background import TaskGroup, lasting
-from flota.cli.session import failure_of
+from flota.client.session import failure_of
 from flota.rpc.staleness import stale_reason
 from flota.v1.control_pb2 import (
     EventsRequest,
@@ -34,7 +34,7 @@ from flota.v1.objects_pb2 import Cluster, Config, ManagerStatus, Network, Node, 
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
 
 KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
 # Seconds between requests for data that the stream does not have: the leader, reachable managers, resource usage of

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
-from flota.cli.stats import cpu_percent
+from flota.client.summaries import cpu_percent
 from flota.v1.tasks_pb2 import StatsRequest, TaskStats
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
 
 STEP = 5.0
 NEAR, FAR = 120, 360

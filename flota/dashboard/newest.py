@@ -14,11 +14,11 @@ from typing import Any
 import grpc
 from aiohttp import web
 
-from flota.cli import lookup
-from flota.cli.failures import CommandFailed
-from flota.cli.image_pins import pin
-from flota.cli.retry_update import with_newest
-from flota.cli.session import Session
+from flota.client import lookup
+from flota.client.errors import ClientError
+from flota.client.image_pins import pin
+from flota.client.retry import retry_on_conflict
+from flota.client.session import Session
 from flota.dashboard import services
 from flota.dashboard.actions import done
 from flota.dashboard.pages import CLUSTER, session_of, show
@@ -43,7 +43,7 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
         before = service.spec.task.container.image
         name = ImageReference.parse(before)
         if name.digest and not name.tag:
-            raise CommandFailed(f"{before} names no tag: what is newer than it cannot be known")
+            raise ClientError(f"{before} names no tag: what is newer than it cannot be known")
         service.spec.task.container.image = before.partition("@")[0]
         warnings[:] = await pin(session, service.spec)
         if warnings or service.spec.task.container.image == before:
@@ -54,7 +54,7 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
         )
         return True
 
-    return await with_newest(once), warnings
+    return await retry_on_conflict(once), warnings
 
 
 @routes.post("/services/{name}/newest")
@@ -63,7 +63,7 @@ async def newest(request: web.Request) -> web.StreamResponse:
     name = request.match_info["name"]
     changed, warnings = await take_newest(session_of(request), name)
     if warnings:
-        raise CommandFailed(warnings[0])
+        raise ClientError(warnings[0])
     return await done(request, f"{name} is updated to the newest image" if changed else f"{name} has the newest image")
 
 
@@ -108,7 +108,7 @@ async def hook(request: web.Request) -> web.StreamResponse:
         if labels.get(RECORD) == HOOK and labels.get(_HOOK_DIGEST) == digest:
             try:
                 changed, warnings = await take_newest(request.app[CLUSTER].session, labels[HOOK_SERVICE])
-            except (CommandFailed, grpc.aio.AioRpcError) as error:
+            except (ClientError, grpc.aio.AioRpcError) as error:
                 text = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
                 return web.json_response({"updated": False, "error": text}, status=502)
             if warnings:

@@ -8,15 +8,15 @@ from typing import Any
 
 from aiohttp import web
 
-from flota.cli import lookup
-from flota.cli.commands.node_update import change
-from flota.cli.failures import CommandFailed
-from flota.cli.service.scalars import read_flag
-from flota.cli.service.values import key_value
+from flota.client import lookup
+from flota.client.errors import ClientError
+from flota.client.nodes import change
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
 from flota.dashboard.pictures import NodePicture
+from flota.specs.errors import BadValue
+from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest, RemoveNodeRequest
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
@@ -73,7 +73,7 @@ async def availability(request: web.Request) -> web.StreamResponse:
     """Change the availability."""
     wanted = await field_of(request, "availability")
     if wanted not in _AVAILABILITIES:
-        raise CommandFailed(f"invalid availability {wanted!r}: active, pause or drain is needed")
+        raise ClientError(f"invalid availability {wanted!r}: active, pause or drain is needed")
     found = find(request)
 
     def apply(spec: NodeSpec) -> None:
@@ -88,7 +88,7 @@ async def role(request: web.Request) -> web.StreamResponse:
     """Change the role: manager or worker."""
     wanted = await field_of(request, "role")
     if wanted not in ("manager", "worker"):
-        raise CommandFailed(f"invalid role {wanted!r}: manager or worker is needed")
+        raise ClientError(f"invalid role {wanted!r}: manager or worker is needed")
     found = find(request)
 
     def apply(spec: NodeSpec) -> None:
@@ -102,7 +102,10 @@ async def role(request: web.Request) -> web.StreamResponse:
 async def label(request: web.Request) -> web.StreamResponse:
     """Add, change or remove a label."""
     found, gone, text = find(request), await field_of(request, "remove"), await field_of(request, "label")
-    key, value = (gone, "") if gone else read_flag("label", key_value, text)
+    try:
+        key, value = (gone, "") if gone else key_value(text)
+    except BadValue as error:
+        raise ClientError(error.of("label")) from None
 
     def apply(spec: NodeSpec) -> None:
         if gone:
@@ -129,7 +132,7 @@ async def join(request: web.Request) -> web.StreamResponse:
     wanted = "manager" if await field_of(request, "role") == "manager" else "worker"
     answer = await session_of(request).control.GetJoinTokens(GetJoinTokensRequest())
     if not answer.addresses:
-        raise CommandFailed("no manager of this swarm has told where it can be reached")
+        raise ClientError("no manager of this swarm has told where it can be reached")
     token = answer.tokens.manager if wanted == "manager" else answer.tokens.worker
 
     async def make() -> Mapping[str, Any]:

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from flota.cli.output.human import natural, seconds_of
-from flota.cli.output.tasks import display_name
+from flota.client.human import natural, seconds_of
+from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 from aiohttp import web
 
-from flota.cli.output.human import capital, short_id
+from flota.client.human import capital, short_id
 from flota.dashboard.access import Visitor
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
@@ -35,7 +35,7 @@ from flota.dashboard.pictures import Pictures
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from flota.cli.session import Session
+    from flota.client.session import Session
 
 CLUSTER = web.AppKey("cluster", Watched)
 FIGURES = web.AppKey("figures", Figures)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
-from flota.cli.session import Session
+from flota.client.session import Session
 from flota.dashboard.access import Visitor
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import USER_OU, Identity, Shown, shown_in

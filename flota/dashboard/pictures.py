@@ -1,6 +1,6 @@
 """View models of the pages, computed from the cluster's objects: pure functions, texts for users, no markup.
 
-The state of a service comes from `flota.cli.convergence`, as for the command line's waits.
+The state of a service comes from `flota.specs.convergence`, as for the command line's waits.
 """
 
 from __future__ import annotations
@@ -11,11 +11,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from flota.cli.convergence import Convergence
-from flota.cli.output.human import natural, seconds_of, short_image
-from flota.cli.output.services import mode_words, ports_text
-from flota.cli.output.tasks import display_name
-from flota.gateway.translation.values import word
+from flota.client.human import natural, seconds_of, short_image
+from flota.client.summaries import display_name, mode_words, ports_text
+from flota.specs.convergence import Convergence
+from flota.specs.docker_api.values import word
 from flota.specs.service_tasks import at_rest, is_asleep, is_outdated
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task

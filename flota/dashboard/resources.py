@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from flota.cli.output.human import natural, seconds_of
+from flota.client.human import natural, seconds_of
 from flota.dashboard.cluster import Tables
 from flota.dashboard.pages import CLUSTER, show
 from flota.stacks.translation.names import NAMESPACE

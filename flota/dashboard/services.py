@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from aiohttp import web
 
-from flota.cli import lookup
-from flota.cli.commands.service_history import kept
-from flota.cli.commands.service_running import begin_again, begin_anew, end_all
-from flota.cli.failures import CommandFailed
-from flota.cli.output.human import natural, seconds_of, short_image
-from flota.cli.output.tasks import display_name
-from flota.cli.retry_update import with_newest
-from flota.cli.service.flags import set_replicas
-from flota.cli.session import Session
+from flota.client import lookup
+from flota.client.errors import ClientError
+from flota.client.human import natural, seconds_of, short_image
+from flota.client.services import change, restart_tasks, revisions_of, set_replicas, start_tasks, stop_tasks
+from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
@@ -247,7 +243,7 @@ async def revisions(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         found = find(request)
-        service, past, networks = await kept(session, found.id)
+        service, past, networks = await revisions_of(session, found.id)
         present = next((each for each in past if each.spec_version == service.spec_version), None)
         rows = [
             {
@@ -269,26 +265,12 @@ async def revisions(request: web.Request) -> web.StreamResponse:
 # --- what is done -----------------------------------------------------------------------------------------------------
 
 
-async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], bool]) -> bool:
-    """Update a service's spec; False when `apply` changed nothing."""
-
-    async def once() -> bool:
-        service = await lookup.service(session, wanted)
-        if not apply(service.spec):
-            return False
-        request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
-        await session.control.UpdateService(request)
-        return True
-
-    return await with_newest(once)
-
-
 @routes.post("/services/{name}/scale")
 async def scale(request: web.Request) -> web.StreamResponse:
     """Change the number of replicas."""
     wanted, name = await field_of(request, "replicas"), request.match_info["name"]
     if not wanted.isascii() or not wanted.isdigit() or len(wanted) > 6:
-        raise CommandFailed(f"invalid number of replicas {wanted!r}: a whole number is needed")
+        raise ClientError(f"invalid number of replicas {wanted!r}: a whole number is needed")
 
     def apply(spec: ServiceSpec) -> bool:
         set_replicas(spec, int(wanted))
@@ -303,9 +285,9 @@ async def run(request: web.Request) -> web.StreamResponse:
     """Restart, stop or start its tasks."""
     name = request.match_info["name"]
     verbs = {
-        "restart": (begin_anew, f"The tasks of {name} are replaced one after the other"),
-        "stop": (end_all, f"{name} is stopped"),
-        "start": (begin_again, f"{name} is started"),
+        "restart": (restart_tasks, f"The tasks of {name} are replaced one after the other"),
+        "stop": (stop_tasks, f"{name} is stopped"),
+        "start": (start_tasks, f"{name} is started"),
     }
     apply, text = verbs[request.match_info["verb"]]
     await change(session_of(request), name, apply)
@@ -317,7 +299,7 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     """Roll back to a revision."""
     name, number = request.match_info["name"], await field_of(request, "revision")
     if not number.isascii() or not number.isdigit():
-        raise CommandFailed(f"invalid revision {number!r}: a number is needed")
+        raise ClientError(f"invalid revision {number!r}: a number is needed")
     session = session_of(request)
     service = await lookup.service(session, name)
     await session.control.UpdateService(
@@ -337,7 +319,7 @@ async def remove(request: web.Request) -> web.StreamResponse:
     """Remove the service. The user must type its name."""
     name = request.match_info["name"]
     if await field_of(request, "name") != name:
-        raise CommandFailed(f"nothing was removed: type {name} to remove it")
+        raise ClientError(f"nothing was removed: type {name} to remove it")
     control, service = session_of(request).control, await lookup.service(session_of(request), name)
     await control.RemoveService(RemoveServiceRequest(service_id=service.id))
     for config in [*request.app[CLUSTER].tables.configs.values()]:

@@ -20,9 +20,9 @@ from cryptography import x509
 
 from flota.base.background import lasting
 from flota.base.unused_memory import give_back_memory
-from flota.cli.failures import CommandFailed
-from flota.cli.output.human import capital
-from flota.cli.session import failure_of
+from flota.client.errors import ClientError
+from flota.client.human import capital
+from flota.client.session import failure_of
 from flota.dashboard import newest, nodes, overview, resources, services, shell, stacks, tailing
 from flota.dashboard.access import Visitors, is_right
 from flota.dashboard.actions import JOBS, Jobs, done
@@ -45,7 +45,7 @@ from flota.v1.enums import settle_enums
 from flota.v1.local_pb2 import InfoRequest
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -182,7 +182,7 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
     """Show an error on the page of the request, or else on an error page."""
     try:
         return await handler(request)
-    except (CommandFailed, grpc.aio.AioRpcError) as error:
+    except (ClientError, grpc.aio.AioRpcError) as error:
         text = str(error)
         if isinstance(error, grpc.aio.AioRpcError):
             text = str(failure_of(error, request.app[CLUSTER].session.host))
@@ -265,13 +265,13 @@ async def serve_people(
 ) -> None:
     """Serve users with certificates at HOST:PORT until `ready` returns, from the manager with this identity.
 
-    `tls` has the server's own cert.pem and key.pem. Raises CommandFailed.
+    `tls` has the server's own cert.pem and key.pem. Raises ClientError.
     """
     host, _, port = listen.rpartition(":")
     peers = (await session.local.Info(InfoRequest())).managers
     address = next((peer.address for peer in peers if peer.node_id == identity.node_id), "")
     if not address:
-        raise CommandFailed("this machine is no manager, or does not know yet where it can be reached")
+        raise ClientError("this machine is no manager, or does not know yet where it can be reached")
     people = People(session.host, identity, address)
     try:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -287,7 +287,7 @@ async def serve_people(
             await runner.cleanup()
             await people.close()
     except (OSError, ValueError, x509.ExtensionNotFound) as error:
-        raise CommandFailed(f"cannot serve {listen} with cert.pem and key.pem of {tls}: {error}") from None
+        raise ClientError(f"cannot serve {listen} with cert.pem and key.pem of {tls}: {error}") from None
 
 
 async def _runner(app: web.Application) -> web.AppRunner:
@@ -304,7 +304,7 @@ async def serve(session: Session, port: int, ready: Callable[[str, Visitors], Aw
         listener.bind(("127.0.0.1", port))
     except OSError as error:
         listener.close()
-        raise CommandFailed(f"cannot listen on 127.0.0.1:{port}: {error.strerror} (--port takes another one)") from None
+        raise ClientError(f"cannot listen on 127.0.0.1:{port}: {error.strerror} (--port takes another one)") from None
     port = listener.getsockname()[1]
     app = make_app(session, port)
     runner = await _runner(app)

@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 from aiohttp import WSMsgType, web
 
-from flota.cli.output.human import seconds_of, short_image
-from flota.cli.output.tasks import display_name
+from flota.client.human import seconds_of, short_image
+from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
 from flota.v1.objects_pb2 import Task

@@ -14,15 +14,15 @@ from typing import Any
 from aiohttp import web
 
 from flota.cli.commands.stack_history import stack_of
-from flota.cli.failures import CommandFailed
-from flota.cli.output.human import natural, seconds_of
-from flota.cli.session import Session
 from flota.cli.stack.deploying import Deployment
 from flota.cli.stack.history import find as find_revision
 from flota.cli.stack.history import revisions_of
 from flota.cli.stack.inventory import inventory
 from flota.cli.stack.planning import plan_of
 from flota.cli.stack.removing import remove_stack
+from flota.client.errors import ClientError
+from flota.client.human import natural, seconds_of
+from flota.client.session import Session
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.pages import CLUSTER, PICTURES, session_of, show
 from flota.dashboard.pictures import ServicePicture
@@ -211,7 +211,7 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     """Roll back to a revision."""
     name, number = request.match_info["name"], await field_of(request, "revision")
     if not number.isascii() or not number.isdigit():
-        raise CommandFailed(f"invalid revision {number!r}: a number is needed")
+        raise ClientError(f"invalid revision {number!r}: a number is needed")
     there = await inventory(session_of(request), name)
     chosen = find_revision(revisions_of(there), name, int(number))
     found = stack_of(chosen, set(there.secrets), set(there.configs))
@@ -224,7 +224,7 @@ async def remove(request: web.Request) -> web.StreamResponse:
     """Remove the stack. The user must type its name."""
     name = request.match_info["name"]
     if await field_of(request, "name") != name:
-        raise CommandFailed(f"nothing was removed: type {name} to remove it")
+        raise ClientError(f"nothing was removed: type {name} to remove it")
     session = session_of(request)
     there = await inventory(session, name)
 

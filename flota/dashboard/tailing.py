@@ -14,10 +14,9 @@ from typing import Any
 import grpc
 from aiohttp import web
 
-from flota.cli.logs import Style, Writer, follow
-from flota.cli.output.human import seconds_of
-from flota.cli.output.tasks import display_name
-from flota.cli.session import Session
+from flota.client.human import seconds_of
+from flota.client.logs import LineSink, follow
+from flota.client.summaries import display_name
 from flota.dashboard import services
 from flota.dashboard.pages import CLUSTER, open_stream, session_of, show, tell
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, LogStream
@@ -37,12 +36,12 @@ def plain(data: bytes) -> str:
     return _CODES.sub("", data[: 4 * _LONGEST].decode("utf-8", "replace"))[:_LONGEST].rstrip("\n")
 
 
-class Reader(Writer):
+class Reader(LineSink):
     """Collects whole lines that match, for one page."""
 
-    def __init__(self, session: Session, names: Mapping[str, tuple[str, str]], words: str) -> None:
+    def __init__(self, names: Mapping[str, tuple[str, str]], words: str) -> None:
         """`names`: tasks' and nodes' names by the ids of tasks."""
-        super().__init__(session, Style())
+        super().__init__()
         self._task_names = names
         self._words = words.lower()
         self.lines: list[tuple[float, str, str, str, str]] = []
@@ -132,7 +131,7 @@ async def lines(request: web.Request) -> web.StreamResponse:
         options.since.FromSeconds(int(time.time()) - since)
     else:
         options.tail = _TAIL
-    reader = Reader(session_of(request), Names(request), query.get("q", ""))
+    reader = Reader(Names(request), query.get("q", ""))
     with open_stream(request) as response:
         await response.prepare(request)
         following = asyncio.create_task(follow(session_of(request), selector, options, reader))

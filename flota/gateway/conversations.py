@@ -13,8 +13,8 @@ import grpc.aio
 from flota.gateway.failures import failure_of
 from flota.gateway.http import Call
 from flota.gateway.streams import MULTIPLEXED, RAW, STDERR, STDOUT, Hijacked, frame
-from flota.gateway.translation.detaching import USUAL, Detaching, keys_of
 from flota.rpc.errors import InvalidArgument
+from flota.specs.syntax.detach_keys import USUAL, Detaching, keys_of
 from flota.v1.tasks_pb2 import TerminalSize
 
 

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable, Mapping
 
 from flota.gateway.re2 import Pattern
 from flota.gateway.translation.fields import parse_json
-from flota.gateway.translation.values import parse_moment
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import parse_moment
 
 
 class Filters:

@@ -13,9 +13,10 @@ from typing import Any, TypeVar
 
 from flota.gateway import re2
 from flota.gateway.filters import Filters
-from flota.gateway.translation import container, responses
+from flota.gateway.translation import container
 from flota.gateway.translation.events import Event
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api import responses
 from flota.v1.container_labels import container_labels
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image

@@ -1,4 +1,4 @@
-"""The daemon's part of autolock: encrypts this node's private key on disk, and unlocks a locked manager.
+"""The daemon's part of autolock: encrypts this node's private key on disk.
 
 The manager process encrypts its Raft directory itself and reports that to the daemon (ManagerHere). The daemon protects
 the private key of the node's certificate: while the directory is locked the key is encrypted on disk (PKCS#8, with an
@@ -6,11 +6,9 @@ identity secret from the locked `keys.json`), and in clear only below the run di
 own processes.
 """
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
@@ -21,13 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from flota.manager.raft.encryption import KEYS, KeyRing
-from flota.manager.raft.interface import StorageCorrupt, StorageLocked
-from flota.rpc.auth.unlock_keys import parse_unlock_key
-from flota.rpc.errors import FailedPrecondition, PermissionDenied
 from flota.v1.local_pb2 import ManagerReport
-
-if TYPE_CHECKING:
-    from flota.node.node import Node
 
 # Docker's words.
 LOCKED = (
@@ -99,38 +91,3 @@ def seal(key_pem: bytes, secret: bytes) -> bytes:
 def _pem(key_pem: bytes, secret: bytes) -> bytes:
     key = load_pem_private_key(key_pem, secret.hex().encode())
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-
-
-async def unlock(node: "Node", text: str) -> None:
-    """Open this node's keys and start its children. Raises InvalidArgument, PermissionDenied, FailedPrecondition."""
-    key = parse_unlock_key(text)
-    async with node.lock:
-        if not node.is_member:
-            raise FailedPrecondition("This node is not part of a swarm")
-        if not node.locked and not await _lost_its_key(node):
-            raise FailedPrecondition(node.trouble or "swarm is not locked")
-        try:
-            keys = await asyncio.to_thread(Keys.of_directory, node.paths.raft, [key])
-        except StorageLocked:
-            raise PermissionDenied("swarm could not be unlocked: invalid key provided") from None
-        except (StorageCorrupt, OSError) as error:
-            raise FailedPrecondition(f"swarm could not be unlocked: {error}") from None
-        await node.resume(keys)
-        await node.manager.until_tried()
-
-
-async def _lost_its_key(node: "Node") -> bool:
-    """Whether the manager process ended after it took a key that it could not tell us."""
-    manager = node.manager
-    return manager.wanted and not manager.running and await _needs_key(node.paths.raft, node.keys.unlock_keys)
-
-
-async def _needs_key(raft: Path, unlock_keys: Sequence[bytes]) -> bool:
-    """Whether the Raft directory does not open with these keys."""
-    try:
-        await asyncio.to_thread(Keys.of_directory, raft, unlock_keys)
-    except StorageLocked:
-        return True
-    except (StorageCorrupt, OSError):
-        pass
-    return False

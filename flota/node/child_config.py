@@ -1,18 +1,38 @@
 """The configurations for a node's child processes, from the node's current state."""
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
 
-from flota.v1.process_pb2 import ManagerConfig, WorkerConfig
+from flota.node.options import DaemonOptions
+from flota.node.paths import NodePaths
+from flota.rpc.auth.identity import Identity
+from flota.v1.local_pb2 import InitRequest
+from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 
-if TYPE_CHECKING:
-    from flota.node.node import Node
+
+@dataclass(frozen=True)
+class BootstrapOptions:
+    """Options for creating a cluster: only the first manager gets them, and only once."""
+
+    request: InitRequest
+    root_key: bytes
+    # A StoreSnapshot to begin with, and the index it was taken at.
+    restore_file: Path | None = None
+    restore_index: int = 0
 
 
-def worker_config(node: "Node") -> WorkerConfig:
-    """The worker's current configuration."""
-    options, paths = node.options, node.paths
+def worker_config(
+    options: DaemonOptions,
+    paths: NodePaths,
+    hostname: str,
+    record: NodeRecord | None,
+    identity: Identity | None,
+    managers: Sequence[str],
+) -> WorkerConfig:
+    """The worker's configuration; without `record` and `identity` that of a machine outside a cluster."""
     config = WorkerConfig(
-        hostname=node.hostname,
+        hostname=hostname,
         state_directory=str(paths.state),
         run_directory=str(paths.run),
         socket=str(paths.child_socket("worker")),
@@ -27,40 +47,41 @@ def worker_config(node: "Node") -> WorkerConfig:
     )
     if (users := options.subordinate_ids()) is not None:
         config.users.CopyFrom(users)
-    if node.record is not None and node.identity is not None:
-        config.node_id = node.identity.node_id
+    if record is not None and identity is not None:
+        config.node_id = identity.node_id
         config.identity_directory = str(paths.open_identity)
-        # A manager that is joining answers only when it is a voter: until then its worker asks the others.
-        config.managers.extend(node.other_managers() if node.operation == "join" else node.manager_addresses())
-        config.join_addresses.extend(node.record.join_addresses)
-        config.data_path_address = node.record.data_path_address
-        config.data_path_port = node.record.data_path_port
+        config.managers.extend(managers)
+        config.join_addresses.extend(record.join_addresses)
+        config.data_path_address = record.data_path_address
+        config.data_path_port = record.data_path_port
     return config
 
 
-def manager_config(node: "Node") -> ManagerConfig:
-    """The manager's current configuration."""
-    record, identity, paths = node.record, node.identity, node.paths
-    assert record is not None
-    assert identity is not None
+def manager_config(
+    options: DaemonOptions,
+    paths: NodePaths,
+    hostname: str,
+    record: NodeRecord,
+    identity: Identity,
+    bootstrap: BootstrapOptions | None,
+) -> ManagerConfig:
+    """The manager's configuration, without its unlock keys and the other managers' addresses."""
     config = ManagerConfig(
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
-        hostname=node.hostname,
+        hostname=hostname,
         identity_directory=str(paths.open_identity),
-        unlock_keys=node.keys.unlock_keys,
         raft_directory=str(paths.raft),
         socket=str(paths.child_socket("manager")),
         listen_address=record.listen_address,
         advertise_address=record.advertise_address,
-        metrics_address=node.options.manager_metrics,
-        join_addresses=node.other_managers(),
-        credential_helpers=node.options.credential_helpers,
+        metrics_address=options.manager_metrics,
+        credential_helpers=options.credential_helpers,
     )
-    if node.bootstrap is not None:
-        config.init.CopyFrom(node.bootstrap.request)
-        config.root_key = node.bootstrap.root_key
-        if node.bootstrap.restore_file is not None:
-            config.restore_file = str(node.bootstrap.restore_file)
-            config.restore_index = node.bootstrap.restore_index
+    if bootstrap is not None:
+        config.init.CopyFrom(bootstrap.request)
+        config.root_key = bootstrap.root_key
+        if bootstrap.restore_file is not None:
+            config.restore_file = str(bootstrap.restore_file)
+            config.restore_index = bootstrap.restore_index
     return config

@@ -18,8 +18,9 @@ from flota.base.background import TaskGroup
 from flota.manager.ca.certificates import BACKDATE
 from flota.manager.ca.join import renew_certificate
 from flota.manager.ca.service import wants_new_certificate
-from flota.node.certificate import after_refusal, is_good
+from flota.node.certificate import is_good
 from flota.node.certificate import now as _now
+from flota.node.expired_certificate import after_refusal
 from flota.node.node import Node
 from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import messages

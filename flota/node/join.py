@@ -16,7 +16,8 @@ from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
 from flota.manager.operations.rules import check_cluster_spec
 from flota.node import addresses
 from flota.node import record as records
-from flota.node.node import BootstrapOptions, Node
+from flota.node.child_config import BootstrapOptions
+from flota.node.node import Node
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import (
     DeadlineExceeded,

@@ -16,12 +16,14 @@ from typing import Any
 import structlog
 
 from flota.manager.ca.join import IssuedIdentity
+from flota.manager.ca.own_signature import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.manager.raft.storage import Storage
 from flota.node import addresses, certificate, child_config
 from flota.node import record as records
 from flota.node.autolock import LOCKED, Keys, is_sealed
+from flota.node.child_config import BootstrapOptions
 from flota.node.dashboard import Dashboard
 from flota.node.gateway import Gateway
 from flota.node.options import DaemonOptions
@@ -31,7 +33,7 @@ from flota.node.supervisor import Child
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.dispatcher_pb2 import SessionMessage
-from flota.v1.local_pb2 import InitRequest, ManagerReport
+from flota.v1.local_pb2 import ManagerReport
 from flota.v1.process_pb2 import ManagerConfig, NodeRecord, WorkerConfig
 from flota.v1.types_pb2 import NodeRole
 
@@ -54,17 +56,6 @@ class Programs:
     manager: list[str] = field(default_factory=lambda: program("flota.manager"))
     gateway: list[str] = field(default_factory=lambda: program("flota.gateway"))
     dashboard: list[str] = field(default_factory=lambda: program("flota.dashboard"))
-
-
-@dataclass(frozen=True)
-class BootstrapOptions:
-    """Options for creating a cluster: only the first manager gets them, and only once."""
-
-    request: InitRequest
-    root_key: bytes
-    # A StoreSnapshot to begin with, and the index it was taken at.
-    restore_file: Path | None = None
-    restore_index: int = 0
 
 
 class Node:
@@ -190,7 +181,7 @@ class Node:
                 await self.save_record()
             except OSError as error:
                 _log.warning("cannot store the new address", reason=str(error))
-        await certificate.sign_locally(self)
+        await self.sign_locally()
         await self.worker.ensure_running(self.worker_config)
         await self._follow_role()
 
@@ -282,11 +273,20 @@ class Node:
 
     def worker_config(self) -> WorkerConfig:
         """The worker's current configuration."""
-        return child_config.worker_config(self)
+        # A manager that is joining answers only when it is a voter: until then its worker asks the others.
+        managers = self.other_managers() if self.operation == "join" else self.manager_addresses()
+        return child_config.worker_config(self.options, self.paths, self.hostname, self.record, self.identity, managers)
 
     def manager_config(self) -> ManagerConfig:
         """The manager's current configuration."""
-        return child_config.manager_config(self)
+        assert self.record is not None
+        assert self.identity is not None
+        config = child_config.manager_config(
+            self.options, self.paths, self.hostname, self.record, self.identity, self.bootstrap
+        )
+        config.unlock_keys.extend(self.keys.unlock_keys)
+        config.join_addresses.extend(self.other_managers())
+        return config
 
     # Changes. The caller holds `lock`, or starts.
 
@@ -301,6 +301,33 @@ class Node:
                 self.identity = Identity(self.paths.open_identity)
             else:
                 self.identity.reload()
+
+    async def sign_locally(self) -> bool:
+        """On a manager whose certificate is not valid now, sign a new one locally; returns whether it did.
+
+        Its manager process must not run.
+        """
+        identity = self.identity
+        if identity is None or not identity.is_manager or certificate.is_good(identity.certificate, certificate.now()):
+            return False
+        former = identity.certificate
+        try:
+            issued = await asyncio.to_thread(
+                sign_for_itself, self.paths.raft, self.keys.unlock_keys, identity, certificate.now()
+            )
+            await self.take_identity(issued)
+            # The cluster is to know the certificate that is used, and its own clock decides how long that lives.
+            self.key_exposed, self.signing_error = True, ""
+        except (FlotaError, StorageCorrupt, StorageLocked, OSError, ValueError) as error:
+            self.signing_error = str(error)
+            _log.error("this manager cannot sign a certificate for itself", reason=self.signing_error)
+            return False
+        _log.warning(
+            "this manager has signed a certificate for itself: its last one is not good now",
+            good_until=str(former.not_valid_after_utc),
+            now=str(certificate.now()),
+        )
+        return True
 
     async def apply_manager_report(self, report: ManagerReport) -> None:
         """Our manager process said something: keep its keys in memory, and the certificate's key on disk as it says."""

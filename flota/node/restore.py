@@ -14,8 +14,9 @@ import structlog
 
 from flota.manager.bootstrap import restored_identity
 from flota.node import addresses
+from flota.node.child_config import BootstrapOptions
 from flota.node.join import enter_session, entering, join_instructions
-from flota.node.node import BootstrapOptions, Node
+from flota.node.node import Node
 from flota.rpc.auth.unlock_keys import parse_unlock_key
 from flota.rpc.backups import Backup, read_backup
 from flota.rpc.errors import InvalidArgument

@@ -8,11 +8,11 @@ import grpc.aio
 
 from flota.base.socket_files import share
 from flota.base.stored import release
-from flota.node.autolock import unlock
 from flota.node.join import init, join
 from flota.node.leave import leave
 from flota.node.node import Node
 from flota.node.restore import restore
+from flota.node.unlock import unlock
 from flota.rpc.contract import service_paths
 from flota.rpc.errors import Unavailable
 from flota.rpc.forward import ForwardedServices

@@ -1,7 +1,10 @@
 """The structure that docs/rooms.md promises: rooms import downwards only, and every list of them agrees."""
 
 import ast
+import functools
+import graphlib
 import importlib
+import re
 from pathlib import Path
 
 import pytest
@@ -27,8 +30,9 @@ MAY_IMPORT = {
     "flota.lab": {"flota.worker", "flota.rpc", "flota.v1"},
     "flota.simulation": {"flota.manager", "flota.stacks", "flota.specs", "flota.v1"},
     "flota.gateway": {"flota.specs", "flota.rpc", "flota.v1"},
-    "flota.cli": {"flota.gateway", "flota.stacks", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.dashboard": {"flota.cli", "flota.gateway", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
+    "flota.client": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
+    "flota.dashboard": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
+    "flota.cli": {"flota.client", "flota.stacks", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
 }
 for room, below in MAY_IMPORT.items():
     if room == "flota.rpc" or "flota.rpc" in below:
@@ -37,7 +41,13 @@ for room, below in MAY_IMPORT.items():
 # Names that programs of others import: each says only where its content is now.
 MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "proto/flota/v1/service_defaults.py"}
 
+# Commands that run another front end.
+ALSO = {"flota/cli/commands/migrate.py": {"flota.gateway"}, "flota/cli/commands/dashboard.py": {"flota.dashboard"}}
+# Until stacks are deployed through flota.client.
+PENDING = {"flota/dashboard/stacks.py", "flota/cli/stack/removing.py"}
 
+
+@functools.cache
 def imports_of(file: Path) -> set[str]:
     """Every flota module a file imports, also within functions."""
     found: set[str] = set()
@@ -78,9 +88,30 @@ def test_imports_point_down(room: str) -> None:
         f"{file.relative_to(ROOT)} imports {module}"
         for file in sorted((ROOT / FOLDERS[room]).rglob("*.py"))
         for module in sorted(imports_of(file))
-        if room_of(module) not in MAY_IMPORT[room] | {room} and str(file.relative_to(ROOT)) not in MOVED
+        if room_of(module) not in MAY_IMPORT[room] | {room} | ALSO.get(str(file.relative_to(ROOT)), set())
+        and str(file.relative_to(ROOT)) not in MOVED | PENDING
     ]
     assert wrong == []
+
+
+def test_no_modules_import_each_other() -> None:
+    """Imports within functions and under TYPE_CHECKING count too."""
+    files = {
+        ".".join((room, *file.relative_to(folder).with_suffix("").parts)).removesuffix(".__init__"): file
+        for room, folder in FOLDERS.items()
+        for file in folder.rglob("*.py")
+    }
+    graph = {
+        module: {name if name in files else name.rpartition(".")[0] for name in imports_of(file)} - {module}
+        for module, file in files.items()
+        if str(file.relative_to(ROOT)) not in PENDING
+    }
+    graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_the_client_does_not_print() -> None:
+    words = re.compile(r"\bprint\(|\bimport click\b|\bsys\.std(out|err)\b")
+    assert [file.name for file in FOLDERS["flota.client"].rglob("*.py") if words.search(file.read_text())] == []
 
 
 def test_only_rpc_builds_channels_and_credentials() -> None:

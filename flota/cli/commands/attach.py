@@ -27,9 +27,9 @@ async def attach(session: Session, task: str, no_stdin: bool, detach_keys: str |
     """
     from flota.cli import terminal
     from flota.cli.exec_session import Conversation
-    from flota.cli.lookup import Missing
-    from flota.cli.lookup import task as find_task
-    from flota.gateway.translation.detaching import USUAL
+    from flota.client.errors import Missing
+    from flota.client.lookup import task as find_task
+    from flota.specs.syntax.detach_keys import USUAL
     from flota.v1.tasks_pb2 import AttachStart
 
     keys = terminal.detach_keys(USUAL if detach_keys is None else detach_keys)
@@ -38,7 +38,7 @@ async def attach(session: Session, task: str, no_stdin: bool, detach_keys: str |
         try:
             has_input = (await find_task(session, task)).spec.container.open_stdin
         except Missing:
-            from flota.cli.lookup import service as find_service
+            from flota.client.lookup import service as find_service
 
             name = task.rpartition(".")[0] if task.rpartition(".")[2].isdigit() else task
             has_input = (await find_service(session, name)).spec.task.container.open_stdin

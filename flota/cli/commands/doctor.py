@@ -42,7 +42,7 @@ async def _findings(session: Session) -> list[Finding]:
 
     from flota.cli.doctor import machine, swarm
     from flota.cli.doctor.finding import failure
-    from flota.cli.session import failure_of
+    from flota.client.session import failure_of
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
     from flota.v1.types_pb2 import NodeRole
 

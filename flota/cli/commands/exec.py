@@ -69,7 +69,7 @@ async def exec_command(
     from flota.cli import terminal
     from flota.cli.environment import read_environment
     from flota.cli.exec_session import Conversation
-    from flota.gateway.translation.detaching import USUAL
+    from flota.specs.syntax.detach_keys import USUAL
     from flota.v1.tasks_pb2 import ExecStart
 
     keys = terminal.detach_keys(USUAL if detach_keys is None else detach_keys)

@@ -9,9 +9,9 @@ import click
 from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
-from flota.cli.lookup import Missing
 from flota.cli.options import inspect_format_option
 from flota.cli.session import Session, talks
+from flota.client.errors import Missing
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import InspectImageResponse
@@ -46,7 +46,7 @@ def _shape(found: InspectImageResponse) -> dict[str, Any]:
     """GET /images/{name}/json"""
     import json
 
-    from flota.gateway.translation.values import iso_time
+    from flota.specs.docker_api.values import iso_time
 
     image, document = found.image, json.loads(found.configuration)
     return {

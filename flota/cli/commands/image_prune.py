@@ -27,7 +27,7 @@ async def prune(session: Session, everything: bool, filters: tuple[str, ...], bu
 
     --filter until=168h: only those that were pulled and last needed longer ago.
     """
-    from flota.cli.output.human import decimal_size
+    from flota.client.human import decimal_size
     from flota.v1.local_pb2 import PruneBuildCacheRequest, PruneImagesRequest
 
     wanted = Filters(filters, _FILTERS)

@@ -29,7 +29,7 @@ class Progress:
             self.clear()
             click.echo(line)
             return
-        from flota.cli.output.human import decimal_size
+        from flota.client.human import decimal_size
 
         done = min(_BAR, _BAR * current // total)
         bar = "=" * done if done == _BAR else "=" * done + ">"
@@ -60,13 +60,13 @@ async def pull(session: Session, image: str, quiet: bool, all_tags: bool, platfo
 
     Nodes pull the images of their tasks automatically.
     """
-    from flota.cli.registry_auth import credentials_for
+    from flota.client.registry_auth import credentials_for
     from flota.v1.local_pb2 import PullImageRequest
 
     if all_tags:
         _check_untagged(image)
     request = PullImageRequest(
-        reference=image, registry_auth=credentials_for(image), platform=platform, all_tags=all_tags
+        reference=image, registry_auth=credentials_for(image, session.warn), platform=platform, all_tags=all_tags
     )
     progress = Progress()
     try:
@@ -102,12 +102,12 @@ async def push(session: Session, image: str, all_tags: bool, quiet: bool) -> Non
 
     Uses the credentials of `flota login` or `docker login`.
     """
-    from flota.cli.registry_auth import credentials_for
+    from flota.client.registry_auth import credentials_for
     from flota.v1.local_pb2 import PushImageRequest
 
     if all_tags:
         _check_untagged(image)
-    request = PushImageRequest(reference=image, registry_auth=credentials_for(image), all_tags=all_tags)
+    request = PushImageRequest(reference=image, registry_auth=credentials_for(image, session.warn), all_tags=all_tags)
     progress = Progress()
     try:
         async for message in session.agent.PushImage(request):

@@ -34,7 +34,7 @@ async def login(
 
     They are stored in ~/.docker/config.json ($DOCKER_CONFIG), or by the credential helper configured there.
     """
-    from flota.cli import registry_auth
+    from flota.client import registry_auth
     from flota.v1.local_pb2 import CheckRegistryAuthRequest
 
     if password is not None and password_stdin:
@@ -67,7 +67,7 @@ async def login(
 @click.argument("server", required=False, default=_HUB, metavar="[HOST[:PORT]]")
 def logout(server: str) -> None:
     """Remove the stored credentials for a registry."""
-    from flota.cli import registry_auth
+    from flota.client import registry_auth
 
     if registry_auth.erase(server):
         click.echo(f"Removing login credentials for {server}")

@@ -8,7 +8,8 @@ import click
 
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.session import Session, failure_of, talks
+from flota.cli.session import Session, talks
+from flota.client.session import failure_of
 
 if TYPE_CHECKING:
     from flota.gateway.migration import Plan, Step

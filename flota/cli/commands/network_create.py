@@ -70,7 +70,7 @@ async def create(session: Session, /, name: str, form: str | None, **flags: Any)
 
 def _spec(name: str, flags: dict[str, Any]) -> NetworkSpec:
     from flota.cli.service.scalars import read_flag
-    from flota.cli.service.values import key_value
+    from flota.specs.syntax.pairs import key_value
     from flota.v1.specs_pb2 import NetworkSpec
     from flota.v1.types_pb2 import Driver
 

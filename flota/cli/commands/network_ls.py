@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.batch import remove_each
 from flota.cli.failures import CommandFailed
 from flota.cli.filters import Filters
@@ -22,6 +22,8 @@ from flota.cli.options import (
 )
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
+from flota.client import lookup
+from flota.client.errors import Missing
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Network
@@ -66,7 +68,7 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("scope", ("swarm",))
     wanted.one_of("type", ("custom", "builtin"))
-    from flota.cli.output.human import natural
+    from flota.client.human import natural
     from flota.v1.control_pb2 import ListNetworksRequest
 
     answer = await session.control.ListNetworks(ListNetworksRequest(with_use=True))
@@ -88,8 +90,8 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
 
 
 def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
-    from flota.cli.output.human import labels_text, short_id
-    from flota.gateway.translation.values import iso_time
+    from flota.client.human import labels_text, short_id
+    from flota.specs.docker_api.values import iso_time
 
     spec = network.spec
     return {
@@ -122,7 +124,7 @@ def _row(network: Network, use: str, no_trunc: bool) -> dict[str, str]:
 @talks
 async def inspect(session: Session, networks: tuple[str, ...], form: str | None, verbose: bool) -> None:
     """Show networks as JSON in the format of Docker's API."""
-    from flota.gateway.translation import responses as docker_api
+    from flota.specs.docker_api import responses as docker_api
 
     if not verbose:
         await inspect_each(session, networks, lookup.network, docker_api.network, form)
@@ -154,7 +156,7 @@ async def rm(session: Session, networks: tuple[str, ...], force: bool) -> None:
     async def remove(wanted: str) -> None:
         try:
             found = await lookup.network(session, wanted)
-        except lookup.Missing:
+        except Missing:
             if not force:
                 raise
             return

@@ -9,7 +9,8 @@ import click
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import confirmed, filter_option, force_option
-from flota.cli.session import Session, failure_of, talks
+from flota.cli.session import Session, talks
+from flota.client.session import failure_of
 
 _FILTERS = ("until", "label")
 
@@ -25,8 +26,8 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
     """
     import grpc
 
-    from flota.cli.output.human import natural
     from flota.cli.times import moment
+    from flota.client.human import natural
     from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, RemoveNetworkRequest
 
     wanted = Filters(filters, _FILTERS)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option, pretty_option
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 
 @click.command(
@@ -29,6 +30,6 @@ async def inspect(session: Session, nodes: tuple[str, ...], form: str | None, pr
     `self` is the node you are connected to.
     """
     from flota.cli.output.pretty_node import pretty_node
-    from flota.gateway.translation.responses import node as shape
+    from flota.specs.docker_api.responses import node as shape
 
     await inspect_each(session, nodes, lookup.node, shape, form, pretty_node if pretty else None)

@@ -48,8 +48,8 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     wanted.one_of("membership", ("accepted",))
     import asyncio
 
-    from flota.cli.output.human import natural
-    from flota.gateway.translation.responses import role
+    from flota.client.human import natural
+    from flota.specs.docker_api.responses import role
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 
     answer, here, there = await asyncio.gather(
@@ -79,9 +79,9 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
 
 
 def _row(node: Node, own_id: str, cluster: Cluster) -> dict[str, Any]:
-    from flota.cli.output.human import capital, labels_text
-    from flota.gateway.translation.responses import availability, reachability
-    from flota.gateway.translation.values import word
+    from flota.client.human import capital, labels_text
+    from flota.specs.docker_api.responses import availability, reachability
+    from flota.specs.docker_api.values import word
     from flota.v1.types_pb2 import NodeState
 
     manager, tls = node.manager_status, node.description.tls_info

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
+from flota.cli.failures import fail_with
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, talks
 from flota.cli.task_filters import check_states, passes
+from flota.client import lookup
 
 _FILTERS = ("id", "name", "label", "desired-state")
 
@@ -51,4 +53,4 @@ async def ps(
         names = hostnames(listed.nodes)
         tasks = [task for task in answer.tasks if passes(task, wanted, names)]
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve)
-    lookup.fail_with(failures)
+    fail_with(failures)

@@ -2,38 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.batch import for_each
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.retry_update import with_newest
 from flota.cli.session import Session, talks
+from flota.client import lookup
+from flota.client.nodes import change
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import NodeSpec
-
-
-async def change(session: Session, wanted: str, apply: Callable[[NodeSpec], None]) -> bool:
-    """Update a node's spec; False when `apply` changed nothing."""
-    from flota.v1.control_pb2 import UpdateNodeRequest
-    from flota.v1.specs_pb2 import NodeSpec
-
-    async def once() -> bool:
-        found = await lookup.node(session, wanted)
-        before = NodeSpec.FromString(found.spec.SerializeToString())
-        apply(found.spec)
-        if found.spec == before:
-            return False
-        request = UpdateNodeRequest(node_id=found.id, version=found.meta.version, spec=found.spec)
-        await session.control.UpdateNode(request)
-        return True
-
-    return await with_newest(once)
 
 
 @click.command(
@@ -68,7 +50,7 @@ async def update(
     On a drain, services with update order start-first get new tasks before the old ones stop; others stop first.
     """
     from flota.cli.service.scalars import read_flag
-    from flota.cli.service.values import key_value
+    from flota.specs.syntax.pairs import key_value
     from flota.specs.syntax.units import parse_duration
     from flota.v1.types_pb2 import NodeAvailability, NodeRole
 

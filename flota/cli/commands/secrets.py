@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.groups import Command, Group
 from flota.cli.options import (
     filter_option,
@@ -20,6 +20,7 @@ from flota.cli.options import (
     result_format_option,
 )
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,7 +78,7 @@ def _create(kind: Kind) -> click.Command:
     ) -> None:
         from flota.cli.content import read_content
         from flota.cli.service.scalars import read_flag
-        from flota.cli.service.values import key_value
+        from flota.specs.syntax.pairs import key_value
         from flota.stacks.encodings import warning_of_mark
         from flota.v1.control_pb2 import CreateConfigRequest, CreateSecretRequest
 
@@ -144,7 +145,7 @@ def _inspect(kind: Kind) -> click.Command:
     async def inspect(session: Session, names: tuple[str, ...], form: str | None, pretty: bool) -> None:
         from flota.cli.inspection import inspect_each
         from flota.cli.output.secrets import pretty_file
-        from flota.gateway.translation import responses
+        from flota.specs.docker_api import responses
         from flota.v1.objects_pb2 import Secret
 
         def shape(thing: Secret | Config) -> Any:

@@ -28,10 +28,10 @@ from flota.cli.session import Session, talks
 async def create(session: Session, /, image: str, arguments: tuple[str, ...], **flags: Any) -> None:
     """Create a service from IMAGE. Each of its tasks runs COMMAND, or the image's own command."""
     from flota.cli.environment import read_environment
-    from flota.cli.image_pins import pin
     from flota.cli.service.flags import spec_of_flags
     from flota.cli.service.following import FollowOptions
     from flota.cli.service.references import fill_in
+    from flota.client.image_pins import pin
     from flota.v1.control_pb2 import CreateServiceRequest
 
     warnings: list[str] = []
@@ -39,9 +39,9 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     spec = spec_of_flags(image, arguments, flags)
     await fill_in(session, spec)
     if flags["with_registry_auth"]:
-        from flota.cli.registry_auth import credentials_for
+        from flota.client.registry_auth import credentials_for
 
-        spec.task.container.registry_auth = credentials_for(image)
+        spec.task.container.registry_auth = credentials_for(image, session.warn)
     if not flags["no_resolve_image"]:
         warnings += await pin(session, spec)
     answer = await session.control.CreateService(CreateServiceRequest(spec=spec))

@@ -23,9 +23,9 @@ from flota.cli.session import Session, talks
 @talks
 async def explain(session: Session, service: str, history: bool, nodes: bool) -> None:
     """Explain why each task of SERVICE runs on its node, or why it is pending: by node and scheduling filter."""
-    from flota.cli import lookup
     from flota.cli.output.explanation import explanation
     from flota.cli.output.tasks import hostnames
+    from flota.client import lookup
     from flota.v1.control_pb2 import ExplainServiceRequest, ListNodesRequest
 
     found = await lookup.service(session, service)

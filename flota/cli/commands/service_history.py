@@ -6,27 +6,17 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import format_option
 from flota.cli.session import Session, talks
+from flota.client.services import revisions_of
 
 if TYPE_CHECKING:
     from flota.stacks.plan import Change
-    from flota.v1.objects_pb2 import Service, ServiceRevision
 
 _MOST_KEYS = 3
-
-
-async def kept(session: Session, wanted: str) -> tuple[Service, list[ServiceRevision], dict[str, str]]:
-    """The service, its revisions, and names of networks by id."""
-    from flota.v1.control_pb2 import GetServiceHistoryRequest, ListNetworksRequest
-
-    service = await lookup.service(session, wanted)
-    history = (await session.control.GetServiceHistory(GetServiceHistoryRequest(service_id=service.id))).history
-    networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
-    return service, list(history.revisions), {each.id: each.spec.annotations.name for each in networks}
 
 
 @click.command(cls=Command, examples=["flota service history web", "flota service history --format json web"])
@@ -35,11 +25,11 @@ async def kept(session: Session, wanted: str) -> tuple[Service, list[ServiceRevi
 @talks
 async def history(session: Session, service: str, form: str | None) -> None:
     """List the revisions of the spec of SERVICE, newest first. * marks the current one."""
-    from flota.cli.output.human import since
     from flota.cli.output.tables import Column, print_rows
+    from flota.client.human import since
     from flota.stacks.plan import differences
 
-    found, revisions, networks = await kept(session, service)
+    found, revisions, networks = await revisions_of(session, service)
     columns = (
         Column("Revision", "REVISION"),
         Column("Since", "SINCE"),
@@ -79,7 +69,7 @@ async def diff(session: Session, service: str, old: int | None, new: int | None)
     """Show the differences between revisions A and B of SERVICE; by default the previous and the current one."""
     from flota.stacks.plan import differences
 
-    found, revisions, networks = await kept(session, service)
+    found, revisions, networks = await revisions_of(session, service)
     numbers = [revision.number for revision in revisions]
     present = next((each.number for each in revisions if each.spec_version == found.spec_version), numbers[-1])
     if new is None:

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option, pretty_option
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Service
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 @talks
 async def inspect(session: Session, services: tuple[str, ...], form: str | None, pretty: bool) -> None:
     """Show services as JSON in the format of Docker's API, or with --pretty as text."""
-    from flota.gateway.translation import responses as docker_api
+    from flota.specs.docker_api import responses as docker_api
 
     if not pretty:
         await inspect_each(session, services, lookup.service, docker_api.service, form)

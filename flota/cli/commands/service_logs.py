@@ -8,12 +8,13 @@ from typing import Any, TypeVar
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.colours import wanted
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.options import no_resolve_option
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -108,8 +109,8 @@ async def _show(
 ) -> None:
     """`largest`: the largest number of a slot."""
     from flota.cli.logs import Style, Writer, parse_since
-    from flota.cli.logs import follow as follow_logs
     from flota.cli.service.scalars import read_flag
+    from flota.client.logs import follow as follow_logs
     from flota.v1.logs_pb2 import LogOptions, LogSelector
 
     options = LogOptions(follow=follow, access=access)

@@ -32,7 +32,8 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_tr
     wanted.one_of("mode", _MODES)
     import asyncio
 
-    from flota.cli.output.services import mode_words, print_services
+    from flota.cli.output.services import print_services
+    from flota.client.summaries import mode_words
     from flota.v1.control_pb2 import ListServicesRequest, ListServiceStatusesRequest
 
     listed, counted = await asyncio.gather(

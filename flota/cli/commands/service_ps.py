@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
+from flota.cli.failures import fail_with
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, talks
 from flota.cli.task_filters import check_states, passes
+from flota.client import lookup
 
 _FILTERS = ("id", "name", "node", "desired-state")
 
@@ -45,7 +47,8 @@ async def ps(
     check_states(wanted)
     import asyncio
 
-    from flota.cli.output.tasks import display_name, hostnames, nothing_listens, print_tasks
+    from flota.cli.output.tasks import hostnames, nothing_listens, print_tasks
+    from flota.client.summaries import display_name
     from flota.specs.service_tasks import given_up
     from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 
@@ -66,4 +69,4 @@ async def ps(
         for task in tasks:
             if task.id in silent:
                 click.echo(f"{display_name(task)}: {nothing_listens(silent[task.id])}", err=True)
-    lookup.fail_with(failures)
+    fail_with(failures)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 
 @click.command(

@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli import completion, lookup
-from flota.cli.failures import CommandFailed
+from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.options import detach_option, quiet_option, timeout_option
 from flota.cli.service.following import FollowOptions, change_each
 from flota.cli.session import Session, talks
+from flota.client import lookup
+from flota.client.services import restart_tasks, start_tasks, stop_tasks
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import ServiceSpec
@@ -31,26 +32,6 @@ _services = click.argument(
 )
 
 
-def begin_anew(spec: ServiceSpec) -> bool:
-    """Replace all tasks. Raises CommandFailed when there are none to replace."""
-    if spec.stopped:
-        raise CommandFailed(f"service {spec.annotations.name} is stopped: run flota service start")
-    spec.task.force_update += 1
-    return True
-
-
-def end_all(spec: ServiceSpec) -> bool:
-    """Stop all tasks; False when the service is already stopped."""
-    was, spec.stopped = spec.stopped, True
-    return not was
-
-
-def begin_again(spec: ServiceSpec) -> bool:
-    """Start the tasks of a stopped service; False when it is not stopped."""
-    was, spec.stopped = spec.stopped, False
-    return was
-
-
 @click.command(cls=Command, examples=["flota service restart web", "flota service restart --detach web worker"])
 @detach_option
 @timeout_option
@@ -61,7 +42,7 @@ async def restart(
     session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
 ) -> None:
     """Replace all tasks of services by new ones, following their update configuration."""
-    await _change_each(session, services, begin_anew, FollowOptions(detach, quiet, standstill=standstill))
+    await _change_each(session, services, restart_tasks, FollowOptions(detach, quiet, standstill=standstill))
 
 
 @click.command(cls=Command, examples=["flota service stop web"])
@@ -74,7 +55,7 @@ async def stop(
     session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
 ) -> None:
     """Stop all tasks of services. Nothing else changes: `start` runs them again with the same spec."""
-    await _change_each(session, services, end_all, FollowOptions(detach, quiet, standstill=standstill))
+    await _change_each(session, services, stop_tasks, FollowOptions(detach, quiet, standstill=standstill))
 
 
 @click.command(cls=Command, examples=["flota service start web"])
@@ -87,4 +68,4 @@ async def start(
     session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
 ) -> None:
     """Run the tasks of stopped services again."""
-    await _change_each(session, services, begin_again, FollowOptions(detach, quiet, standstill=standstill))
+    await _change_each(session, services, start_tasks, FollowOptions(detach, quiet, standstill=standstill))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import detach_option, quiet_option, result_format_option, timeout_option
 from flota.cli.service.following import FollowOptions, change, change_each
 from flota.cli.session import Session, talks
+from flota.client import lookup
+from flota.client.errors import InvalidInput
 
 
 async def go_back(session: Session, service: str, options: FollowOptions, to: int = 0) -> None:
@@ -65,7 +67,7 @@ async def scale(
     session: Session, scales: tuple[str, ...], detach: bool, standstill: float | None, form: str | None
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
-    from flota.cli.service.flags import set_replicas
+    from flota.client.services import set_replicas
 
     wanted = [_scale(text) for text in scales]
     found = await lookup.every(session, lookup.service, [name for name, _ in wanted])
@@ -73,7 +75,7 @@ async def scale(
     for (name, replicas), service in zip(wanted, found, strict=True):
         try:
             set_replicas(service.spec, replicas)
-        except BadFlag as error:
+        except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None
         services.append((service, f"{name} scaled to {replicas}"))
     options = FollowOptions(detach, form=form, standstill=standstill)

@@ -7,11 +7,12 @@ from typing import Any
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.service.options import update_options
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 # Flags that control the command, not the service's spec.
 _CONTROL = {"detach", "standstill", "quiet", "rollback", "form", "with_registry_auth", "no_resolve_image", "isolation"}
@@ -32,10 +33,10 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     """Change SERVICE; tasks that no longer match its spec are replaced by a rolling update."""
     from flota.cli.commands.service_scale import go_back
     from flota.cli.environment import read_environment
-    from flota.cli.image_pins import pin
     from flota.cli.service.flags import changed_spec
     from flota.cli.service.following import FollowOptions, change
     from flota.cli.service.references import fill_in
+    from flota.client.image_pins import pin
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["standstill"])
@@ -57,9 +58,9 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     spec = changed_spec(found.spec, flags, network_ids)
     await fill_in(session, spec)
     if flags["with_registry_auth"]:
-        from flota.cli.registry_auth import credentials_for
+        from flota.client.registry_auth import credentials_for
 
-        spec.task.container.registry_auth = credentials_for(spec.task.container.image)
+        spec.task.container.registry_auth = credentials_for(spec.task.container.image, session.warn)
     if flags["image"] and not flags["no_resolve_image"]:
         warnings += await pin(session, spec)
     if flags["route_add"]:

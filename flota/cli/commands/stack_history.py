@@ -62,7 +62,7 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
 
 
 def _row(kept: Kept, no_trunc: bool) -> dict[str, Any]:
-    from flota.cli.output.human import since
+    from flota.client.human import since
 
     revision = kept.revision
 

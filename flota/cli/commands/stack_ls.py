@@ -21,9 +21,9 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 @talks
 async def ls(session: Session, form: str | None) -> None:
     """List the stacks that have services."""
-    from flota.cli.output.human import natural
     from flota.cli.output.tables import Column, print_rows
     from flota.cli.stack.inventory import of_stack
+    from flota.client.human import natural
     from flota.stacks.translation.names import NAMESPACE
     from flota.v1.control_pb2 import ListServicesRequest
 
@@ -52,8 +52,9 @@ async def services(
     """List the services of STACK, and how many of their tasks run."""
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("mode", _MODES)
-    from flota.cli.output.services import mode_words, print_services
+    from flota.cli.output.services import print_services
     from flota.cli.stack.inventory import services_of
+    from flota.client.summaries import mode_words
     from flota.v1.control_pb2 import ListServiceStatusesRequest
 
     found = [

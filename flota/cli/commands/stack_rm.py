@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.failures import fail_with
 from flota.cli.groups import Command
-from flota.cli.lookup import fail_with
 from flota.cli.session import Session, talks
 
 

@@ -11,8 +11,8 @@ from flota.cli.content import read_content
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import quiet_option, refused_option
-from flota.cli.retry_update import with_newest
 from flota.cli.session import Session, talks
+from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Cluster, Node
@@ -100,12 +100,12 @@ async def _begin(session: Session, certificate: bytes, key: bytes, cert_expiry: 
             request.spec.ca.node_cert_expiry.CopyFrom(life)
         await session.control.UpdateCluster(request)
 
-    await with_newest(once)
+    await retry_on_conflict(once)
 
 
 async def _until_done(session: Session, quiet: bool) -> None:
     """Wait for the end of the rotation and show its progress. Ctrl-C ends only the wait."""
-    from flota.cli.reconnect import until_true
+    from flota.client.reconnect import until_true
 
     said = ""
 

@@ -48,7 +48,7 @@ async def join(
     data_path_addr: str | None,
 ) -> None:
     """Join this node to a swarm. MANAGER is the address of one of its managers; several are tried in turn."""
-    from flota.gateway.translation.responses import role
+    from flota.specs.docker_api.responses import role
     from flota.v1.local_pb2 import JoinRequest
     from flota.v1.types_pb2 import NodeAvailability
 

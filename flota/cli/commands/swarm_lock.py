@@ -9,9 +9,9 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import quiet_option
-from flota.cli.retry_update import with_newest
 from flota.cli.session import Session, talks
 from flota.cli.swarm_options import unlock_words
+from flota.client.retry import retry_on_conflict
 
 
 @click.command(cls=Command, examples=["flota swarm unlock", "flota swarm unlock < key-file"])
@@ -53,7 +53,7 @@ async def unlock_key(session: Session, rotate: bool, quiet: bool) -> None:
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, rotate_unlock_key=True))
 
     if rotate:
-        await with_newest(once)
+        await retry_on_conflict(once)
         if not quiet:
             click.echo("Successfully rotated manager unlock key.\n")
     key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key

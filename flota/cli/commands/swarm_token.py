@@ -7,8 +7,8 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import quiet_option, result_format_option
-from flota.cli.retry_update import with_newest
 from flota.cli.session import Session, talks
+from flota.client.retry import retry_on_conflict
 
 
 @click.command(
@@ -40,7 +40,7 @@ async def join_token(session: Session, role: str, rotate: bool, quiet: bool, for
         )
 
     if rotate:
-        await with_newest(once)
+        await retry_on_conflict(once)
     answer = await session.control.GetJoinTokens(GetJoinTokensRequest())
     token = answer.tokens.worker if role == "worker" else answer.tokens.manager
     if form:

@@ -9,9 +9,9 @@ import click
 
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.retry_update import with_newest
 from flota.cli.session import Session, talks
 from flota.cli.swarm_options import cluster_options, set_cluster_spec, unlock_words
+from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import RequiredSignature
@@ -70,7 +70,7 @@ async def update(session: Session, /, **flags: Any) -> None:
             cluster.spec.required_signatures.extend(signatures)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
 
-    await with_newest(once)
+    await retry_on_conflict(once)
     click.echo("Swarm updated.")
     if flags["autolock"]:
         key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key

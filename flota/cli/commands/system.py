@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import inspect_format_option
-from flota.cli.session import Session, failure_of, talks
+from flota.cli.session import Session, talks
+from flota.client.errors import ClientError
+from flota.client.session import failure_of
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import InfoResponse
@@ -40,7 +41,7 @@ async def version(session: Session, form: str | None) -> None:
     from flota.v1.local_pb2 import InfoRequest
 
     server: dict[str, str] | None = None
-    failure: CommandFailed | None = None
+    failure: ClientError | None = None
     try:
         info = await session.local.Info(InfoRequest())
     except grpc.aio.AioRpcError as error:
@@ -84,7 +85,7 @@ async def info(session: Session, form: str | None) -> None:
 
     answer = await session.local.Info(InfoRequest())
     shape = _node_shape(answer)
-    failure: CommandFailed | None = None
+    failure: ClientError | None = None
     if answer.state == InfoResponse.STATE_ACTIVE and answer.role == NodeRole.NODE_ROLE_MANAGER:
         try:
             shape["Swarm"] |= await _cluster_shape(session)
@@ -104,7 +105,7 @@ async def info(session: Session, form: str | None) -> None:
 
 def _node_shape(answer: InfoResponse) -> dict[str, Any]:
     """The fields of Docker's GET /info that flota supports."""
-    from flota.gateway.translation.values import word
+    from flota.specs.docker_api.values import word
     from flota.v1.local_pb2 import InfoResponse
     from flota.v1.types_pb2 import NodeRole
 
@@ -144,7 +145,7 @@ def _whole(number: float) -> float:
 async def _cluster_shape(session: Session) -> dict[str, Any]:
     import asyncio
 
-    from flota.gateway.translation import responses as docker_api
+    from flota.specs.docker_api import responses as docker_api
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
     from flota.v1.types_pb2 import NodeRole
 

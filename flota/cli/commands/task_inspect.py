@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup
+from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option
 from flota.cli.session import Session, talks
+from flota.client import lookup
 
 
 @click.command(
@@ -20,6 +21,6 @@ from flota.cli.session import Session, talks
 @talks
 async def inspect(session: Session, tasks: tuple[str, ...], form: str | None) -> None:
     """Show tasks as JSON in the format of Docker's API."""
-    from flota.gateway.translation import responses
+    from flota.specs.docker_api import responses
 
     await inspect_each(session, tasks, lookup.task_in_slot, responses.task, form)

@@ -6,7 +6,8 @@ import click
 
 from flota.cli import completion
 from flota.cli.groups import Command
-from flota.cli.session import Session, failure_of, talks
+from flota.cli.session import Session, talks
+from flota.client.session import failure_of
 
 
 @click.command(cls=Command, examples=["flota task kill web.2", "flota task kill --signal HUP 3k1q8w2v0c9d"])
@@ -20,7 +21,7 @@ async def kill(session: Session, tasks: tuple[str, ...], signal: str) -> None:
     """
     import grpc
 
-    from flota.cli.lookup import fail_with
+    from flota.cli.failures import fail_with
     from flota.v1.tasks_pb2 import SignalTaskRequest
 
     failures = []

@@ -9,6 +9,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.options import label_option
 from flota.cli.session import Session, talks
+from flota.cli.volume_options import node_option
 
 
 @click.command(
@@ -24,7 +25,7 @@ from flota.cli.session import Session, talks
 @click.option("-d", "--driver", default="local", metavar="DRIVER", help="Volume driver; only local is available.")
 @click.option("-o", "--opt", "options", multiple=True, metavar="KEY=VALUE", help="type, device, o, as for mount(8).")
 @label_option
-@volumes.node_option
+@node_option
 @click.argument("name", required=False, default="", metavar="[NAME]")
 @talks
 async def create(
@@ -34,8 +35,9 @@ async def create(
 
     Storage given by its options is mounted when a task uses the volume.
     """
-    from flota.cli.service.values import key_value, strict_key_value
+    from flota.cli.service.values import strict_key_value
     from flota.specs.errors import BadValue
+    from flota.specs.syntax.pairs import key_value
     from flota.v1.local_pb2 import CreateVolumeRequest
 
     request = CreateVolumeRequest(name=name)

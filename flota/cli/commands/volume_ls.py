@@ -7,15 +7,17 @@ from typing import Any
 
 import click
 
-from flota.cli import completion, lookup, volumes
+from flota.cli import completion, volumes
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
-from flota.cli.lookup import Missing
 from flota.cli.options import filter_option, format_option, inspect_format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
+from flota.cli.volume_options import node_option
 from flota.cli.volumes import Placed
+from flota.client import lookup
+from flota.client.errors import Missing
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
@@ -46,7 +48,7 @@ async def ls(session: Session, here: bool, filters: tuple[str, ...], form: str |
     """
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
-    from flota.cli.output.human import natural
+    from flota.client.human import natural
 
     sizes = form is not None and "Size" in form
     ask = sizes or bool(wanted.get("dangling")) or (form is not None and any(word in form for word in _ASKED))
@@ -82,7 +84,7 @@ def _passes(one: Placed, wanted: Filters) -> bool:
 
 
 def _row(one: Placed) -> Mapping[str, str]:
-    from flota.cli.output.human import decimal_size, labels_text
+    from flota.client.human import decimal_size, labels_text
 
     volume = one.volume
     return {
@@ -105,7 +107,7 @@ def _row(one: Placed) -> Mapping[str, str]:
         "flota volume inspect --format '{{.Node}}' data",
     ],
 )
-@volumes.node_option
+@node_option
 @inspect_format_option
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
 @talks
@@ -135,7 +137,7 @@ async def _find(session: Session, name: str, node_id: str) -> Placed:
 
 def _shape(one: Placed) -> dict[str, Any]:
     """GET /volumes/{name}"""
-    from flota.gateway.translation.values import iso_time
+    from flota.specs.docker_api.values import iso_time
 
     volume = one.volume
     shape: dict[str, Any] = {

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, lookup, volumes
+from flota.cli import completion, volumes
 from flota.cli.batch import remove_each
-from flota.cli.failures import BadFlag
+from flota.cli.failures import BadFlag, fail_with
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
-from flota.cli.lookup import fail_with
 from flota.cli.options import confirmed, filter_option, force_option
-from flota.cli.session import Session, failure_of, talks
+from flota.cli.session import Session, talks
+from flota.cli.volume_options import node_option
+from flota.client import lookup
+from flota.client.session import failure_of
 
 
 @click.command(cls=Command, examples=["flota volume rm data", "flota volume rm --node w2 data"])
 @click.option("-f", "--force", is_flag=True, help="Do not fail if the volume does not exist.")
-@volumes.node_option
+@node_option
 @click.argument("names", nargs=-1, required=True, metavar="VOLUME...", shell_complete=completion.volumes)
 @talks
 async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -> None:
@@ -43,7 +45,7 @@ async def rm(session: Session, names: tuple[str, ...], force: bool, node: str) -
 @click.option("--all-nodes", is_flag=True, help="Include all nodes.")
 @filter_option("label", short=False)
 @force_option
-@volumes.node_option
+@node_option
 @talks
 async def prune(
     session: Session, filters: tuple[str, ...], force: bool, node: str, all_nodes: bool, everything: bool
@@ -54,7 +56,7 @@ async def prune(
     """
     import grpc
 
-    from flota.cli.output.human import decimal_size
+    from flota.client.human import decimal_size
     from flota.v1.local_pb2 import PruneVolumesRequest
 
     if node and all_nodes:

@@ -178,7 +178,8 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
 
 def silent_ports(nodes: Iterable[Node], tasks: Iterable[Task]) -> Iterator[Finding]:
     """Tasks that do not listen on the port of their route."""
-    from flota.cli.output.tasks import display_name, nothing_listens
+    from flota.cli.output.tasks import nothing_listens
+    from flota.client.summaries import display_name
 
     silent = {id: port for node in nodes for id, port in node.description.silent_ports.items()}
     for task in tasks:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.cli.output.human import since
-from flota.cli.output.services import mode_words
 from flota.cli.output.tables import align
-from flota.gateway.translation.values import word
+from flota.client.human import since
+from flota.client.summaries import mode_words
+from flota.specs.docker_api.values import word
 from flota.specs.service_tasks import at_rest, is_asleep
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict
 from flota.v1.objects_pb2 import Service, Task

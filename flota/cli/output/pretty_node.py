@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import base64
 
-from flota.cli.output.human import capital
 from flota.cli.output.pretty import Lines
-from flota.gateway.translation.responses import availability, reachability, role
-from flota.gateway.translation.values import iso_time, word
+from flota.client.human import capital
+from flota.specs.docker_api.responses import availability, reachability, role
+from flota.specs.docker_api.values import iso_time, word
 from flota.specs.syntax.units import format_cpus, format_size
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodePressure, NodeState

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from flota.cli.output.human import capital, since
 from flota.cli.output.pretty import Lines
-from flota.cli.output.services import mode_words
-from flota.cli.output.tasks import protocol_word
-from flota.gateway.translation.values import word
+from flota.client.human import capital, since
+from flota.client.summaries import mode_words, protocol_word
+from flota.specs.docker_api.values import word
 from flota.specs.service_tasks import is_asleep
 from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.units import format_cpus, format_duration, format_size, nanoseconds_of

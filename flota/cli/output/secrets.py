@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from flota.cli.filters import Filters
-from flota.cli.output.human import labels_text, natural, since
 from flota.cli.output.pretty import Lines
 from flota.cli.output.tables import Column, print_rows
-from flota.gateway.translation.values import iso_time
+from flota.client.human import labels_text, natural, since
+from flota.specs.docker_api.values import iso_time
 from flota.v1.objects_pb2 import Config, Secret
 
 T = TypeVar("T", Secret, Config)

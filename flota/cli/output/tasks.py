@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 
-from flota.cli.output.human import capital, ellipsis, natural, short_id, short_image, since
 from flota.cli.output.tables import Column, print_rows
-from flota.gateway.translation.values import word
+from flota.client.human import capital, ellipsis, natural, short_id, short_image, since
+from flota.client.summaries import address_text, display_name, protocol_word
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import PortConfig
@@ -38,12 +38,6 @@ def nothing_listens(port: int) -> str:
 def hostnames(nodes: Iterable[Node]) -> dict[str, str]:
     """Hostnames by node id."""
     return {node.id: node.description.hostname or node.id for node in nodes}
-
-
-def display_name(task: Task, no_resolve: bool = False) -> str:
-    """web.3, or web.NODE-ID for tasks of global services; with `no_resolve` the service's id in front."""
-    service = task.service_id if no_resolve else task.service_annotations.name or task.service_id
-    return f"{service}.{task.slot or task.node_id}"
 
 
 def print_tasks(
@@ -97,14 +91,3 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
 
 def _port(port: PortConfig) -> str:
     return f"{address_text(port)}:{port.published_port}->{port.target_port}/{protocol_word(port)}"
-
-
-def address_text(port: PortConfig) -> str:
-    """The node address on which a port is published; * for all."""
-    address = port.host_address or port.interface
-    return f"[{address}]" if ":" in address else address or "*"
-
-
-def protocol_word(port: PortConfig) -> str:
-    """tcp, udp or sctp"""
-    return word(PortConfig.Protocol.Name(port.protocol), "PROTOCOL_")

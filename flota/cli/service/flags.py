@@ -12,6 +12,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.service.lists import change_lists
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import choice, read_flag, set_scalars
+from flota.client.services import set_replicas
 from flota.specs.errors import did_you_mean
 from flota.specs.syntax.units import duration_message, parse_duration
 from flota.specs.words import words
@@ -89,19 +90,6 @@ def _change_count(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:
         if mode != "replicated_job":
             raise BadFlag("--max-concurrent can only be used with replicated-job mode")
         spec.replicated_job.max_concurrent = concurrent
-
-
-def set_replicas(spec: ServiceSpec, replicas: int) -> None:
-    """Scale a spec. Raises BadFlag when its mode has no replicas."""
-    if replicas < 0:
-        raise BadFlag(f"invalid number of replicas {replicas}: it cannot be negative")
-    mode = spec.WhichOneof("mode") or "replicated"
-    if mode == "replicated":
-        spec.replicated.replicas = replicas
-    elif mode == "replicated_job":
-        spec.replicated_job.total_completions = replicas
-    else:
-        raise BadFlag(f"scale can only be used with replicated or replicated-job mode, not {mode.replace('_', '-')}")
 
 
 def _change_health(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:

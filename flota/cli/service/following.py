@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import click
 
 from flota.cli.failures import CommandFailed
-from flota.cli.session import Session, failure_of
+from flota.cli.session import Session
+from flota.client.session import failure_of
 
 if TYPE_CHECKING:
     from flota.v1.control_pb2 import UpdateServiceRequest
@@ -53,7 +54,7 @@ class FollowOptions(NamedTuple):
         rollback_wanted: bool = False,
     ) -> None:
         """Wait until services are stable, unless detached. `history`: earlier tasks. Raises NotConverged."""
-        from flota.cli.waiting import wait_for
+        from flota.cli.progress import wait_for
 
         if not self.detach:
             quiet = self.quiet or bool(self.form)

@@ -16,6 +16,7 @@ from flota.cli.service.scalars import read_flag
 from flota.specs.settings import LISTS, Setting
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
 from flota.specs.syntax.routes import parse_place, parse_route
 from flota.v1.front_door import place_of
@@ -76,10 +77,8 @@ def _env_key(text: str) -> str:
 def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]) -> None:
     """Apply every -add and -rm flag. `network_ids` maps names to ids, for --network-rm. Raises BadFlag."""
     container, task = spec.task.container, spec.task
-    _change_map(spec.annotations.labels, _read(flags, "label_add", values.key_value), flags.get("label_rm") or ())
-    _change_map(
-        container.labels, _read(flags, "container_label_add", values.key_value), flags.get("container_label_rm") or ()
-    )
+    _change_map(spec.annotations.labels, _read(flags, "label_add", key_value), flags.get("label_rm") or ())
+    _change_map(container.labels, _read(flags, "container_label_add", key_value), flags.get("container_label_rm") or ())
     for setting in LISTS:
         if setting.key and (flags.get(f"{setting.name}_add") or flags.get(f"{setting.name}_rm")):
             _change_plain(getattr(*setting.place(spec)), setting, flags)

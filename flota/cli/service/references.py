@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from flota.cli import lookup
+from flota.client import lookup
 from flota.v1.specs_pb2 import ServiceSpec
 
 if TYPE_CHECKING:

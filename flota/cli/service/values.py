@@ -38,14 +38,6 @@ def _hold_to(text: str, rule: Callable[[T], R], value: T) -> R:
         raise BadValue(text, error.allowed) from None
 
 
-def key_value(text: str) -> tuple[str, str]:
-    """KEY=VALUE; KEY alone has an empty value (labels)."""
-    key, _, value = text.partition("=")
-    if not key or any(character.isspace() for character in key):
-        raise BadValue(text, "KEY=VALUE is needed, without blanks in KEY")
-    return key, value
-
-
 def strict_key_value(text: str) -> tuple[str, str]:
     """KEY=VALUE, both needed."""
     key, equals, value = text.partition("=")

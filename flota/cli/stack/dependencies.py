@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.convergence import Goal
-from flota.cli.waiting import Display, LiveDisplay, PlainDisplay, Waiter
+from flota.cli.progress import LiveDisplay, PlainDisplay
+from flota.client.waiting import Display, Waiter
+from flota.specs.convergence import Goal
 from flota.v1.types_pb2 import Dependency
 
 if TYPE_CHECKING:

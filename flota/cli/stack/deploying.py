@@ -16,15 +16,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli import lookup
 from flota.cli.failures import CommandFailed
-from flota.cli.image_pins import pin_all
 from flota.cli.stack.checking import check_stack
 from flota.cli.stack.deploy_lock import DeployLock, deploy_lock
 from flota.cli.stack.history import Kept, forget, record, set_outcome
 from flota.cli.stack.inventory import Inventory, inventory, tasks_of
 from flota.cli.stack.objects import Objects
 from flota.cli.stack.planning import warn
+from flota.client import lookup
+from flota.client.errors import ClientError, Missing
+from flota.client.image_pins import pin_all
 from flota.stacks.translation.adapting import adapted
 from flota.stacks.versions import unwanted, with_versions
 from flota.v1.network_options import PREDEFINED
@@ -138,7 +139,7 @@ class Deployment:
                 continue
             try:
                 await finders[kind](self._session, name)
-            except lookup.Missing:
+            except Missing:
                 hint = hints[kind].replace("NAME", name)
                 needed = "is needed" if self._source.startswith("rollback") else "is declared as external"
                 raise CommandFailed(
@@ -167,9 +168,9 @@ class Deployment:
 
         name = spec.annotations.name
         if self._with_registry_auth:
-            from flota.cli.registry_auth import credentials_for
+            from flota.client.registry_auth import credentials_for
 
-            spec.task.container.registry_auth = credentials_for(spec.task.container.image)
+            spec.task.container.registry_auth = credentials_for(spec.task.container.image, warn)
         for attempt in range(_ATTEMPTS):
             existing = self._there.services.get(name)
             try:
@@ -229,7 +230,7 @@ class Deployment:
         name = spec.annotations.name
         try:
             await wait_until(self._session, name, wanted, self._quiet, self._standstill)
-        except CommandFailed as failure:
+        except ClientError as failure:
             left = self._not_deployed()
             raise CommandFailed(f"{failure}; {_listed(left)} not deployed, as {name} depends on it") from None
         except asyncio.CancelledError:
@@ -244,7 +245,7 @@ class Deployment:
     async def _wait_and_note(self, kept: Kept | None) -> None:
         try:
             await self._wait()
-        except CommandFailed as failure:
+        except ClientError as failure:
             if kept is not None:
                 await set_outcome(self._session, kept, str(failure))
             raise
@@ -253,8 +254,8 @@ class Deployment:
 
     async def _wait(self) -> None:
         """Wait for services that were created or changed, and for those that have not converged yet."""
-        from flota.cli.convergence import Convergence
-        from flota.cli.waiting import wait_for
+        from flota.cli.progress import wait_for
+        from flota.specs.convergence import Convergence
 
         tasks = await tasks_of(self._session, [service.id for service in self._deployed.values()])
         waited, history = [], []

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli.colours import wanted
-from flota.cli.image_pins import pin_all
 from flota.cli.output.objects import print_data
 from flota.cli.stack.checking import refusal
 from flota.cli.stack.fingerprint import same_secret
 from flota.cli.stack.inventory import inventory, tasks_of
+from flota.client.image_pins import pin_all
 
 if TYPE_CHECKING:
     from flota.cli.session import Session

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from flota.cli.reconnect import until_true
 from flota.cli.stack.deploying import ignoring_missing
 from flota.cli.stack.inventory import Inventory
+from flota.client.reconnect import until_true
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
@@ -71,7 +71,7 @@ async def remove_objects(
 async def _try(session: Session, failures: list[str], call: Awaitable[object], kind: str, name: str) -> None:
     import grpc
 
-    from flota.cli.session import failure_of
+    from flota.client.session import failure_of
 
     try:
         await ignoring_missing(call)

@@ -12,8 +12,8 @@ from flota.gateway import local_containers
 from flota.gateway.http import Call, Route, nothing
 from flota.gateway.streams import Streaming
 from flota.gateway.translation import container
-from flota.gateway.translation.values import time_of
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import time_of
 from flota.v1.containers_pb2 import ReadArchiveMessage, ReadArchiveRequest, WriteArchiveRequest
 
 _STAT = "X-Docker-Container-Path-Stat"

@@ -14,8 +14,8 @@ from flota.gateway.failures import HttpFailure
 from flota.gateway.http import Call, Route, nothing
 from flota.gateway.streams import STDERR, STDOUT, Hijacked
 from flota.gateway.translation import container
-from flota.gateway.translation.detaching import Detaching
 from flota.gateway.translation.host_config import config_as_asked
+from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.containers_pb2 import ContainerLogsRequest
 from flota.v1.logs_pb2 import LogOptions, LogStream
 from flota.v1.objects_pb2 import Task

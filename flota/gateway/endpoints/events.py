@@ -21,8 +21,8 @@ from flota.gateway.http import Call, Route
 from flota.gateway.streams import Streaming
 from flota.gateway.translation.events import KINDS, Event, event_of, events_of
 from flota.gateway.translation.machine import is_manager
-from flota.gateway.translation.values import parse_time
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import parse_time
 from flota.v1.containers_pb2 import WatchContainersRequest
 from flota.v1.control_pb2 import EventsRequest, WatchRequest
 from flota.v1.local_pb2 import InfoRequest

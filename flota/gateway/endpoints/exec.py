@@ -20,9 +20,9 @@ from flota.gateway.failures import HttpFailure
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.streams import Hijacked
 from flota.gateway.translation import container
-from flota.gateway.translation.detaching import Detaching
 from flota.gateway.translation.fields import Fields
 from flota.rpc.errors import InvalidArgument, NotFound
+from flota.specs.syntax.detach_keys import Detaching
 from flota.v1.tasks_pb2 import (
     ExecRequest,
     ExecStart,

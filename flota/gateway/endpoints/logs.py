@@ -12,8 +12,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.gateway.http import Call, Route
 from flota.gateway.streams import MULTIPLEXED, RAW, STDERR, STDOUT, Streaming, frame
-from flota.gateway.translation.values import iso_time, parse_time
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import iso_time, parse_time
 from flota.v1.control_pb2 import GetServiceRequest, GetTaskRequest
 from flota.v1.logs_pb2 import (
     LogContext,

@@ -13,10 +13,11 @@ from flota.gateway import local_containers, selection
 from flota.gateway.failures import HttpFailure
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.selection import AnyNetwork
-from flota.gateway.translation import container, requests, responses
+from flota.gateway.translation import container, requests
 from flota.gateway.translation.machine import is_manager
 from flota.gateway.translation.unsupported import refuse_of_bridge
 from flota.rpc.errors import NotFound, Unsupported
+from flota.specs.docker_api import responses
 from flota.v1.containers_pb2 import CreateBridgeRequest, RemoveBridgeRequest
 from flota.v1.control_pb2 import (
     CreateNetworkRequest,

@@ -6,7 +6,8 @@ from aiohttp import web
 
 from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
-from flota.gateway.translation import requests, responses
+from flota.gateway.translation import requests
+from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import (
     CreateConfigRequest,
     CreateSecretRequest,

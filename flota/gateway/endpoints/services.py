@@ -8,9 +8,10 @@ from aiohttp import web
 
 from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
-from flota.gateway.translation import requests, responses
+from flota.gateway.translation import requests
 from flota.gateway.translation.routes import follow_labels
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api import responses
 from flota.specs.docker_json import keep_ours
 from flota.v1.control_pb2 import (
     CreateServiceRequest,

@@ -15,11 +15,12 @@ from flota.gateway.endpoints.containers import stop_request
 from flota.gateway.failures import HttpFailure, failure_of
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.selection import Container
-from flota.gateway.translation import container, responses
+from flota.gateway.translation import container
 from flota.gateway.translation.machine import is_manager
 from flota.gateway.translation.standalone import attachment, gateway_priority, network_mode, plain_container, update_of
 from flota.gateway.translation.standalone_mounts import lenders
 from flota.rpc.errors import InvalidArgument, NotFound, Unsupported
+from flota.specs.docker_api import responses
 from flota.v1.containers_pb2 import (
     ConnectContainerRequest,
     CreateContainerRequest,

@@ -14,8 +14,8 @@ from flota.gateway import local_containers
 from flota.gateway.http import Call, Route, answer
 from flota.gateway.streams import Streaming
 from flota.gateway.translation import container
-from flota.gateway.translation.values import NEVER, time_of
 from flota.rpc.errors import NotFound
+from flota.specs.docker_api.values import NEVER, time_of
 from flota.v1.task_states import task_name
 from flota.v1.tasks_pb2 import StatsRequest, TaskStats
 

@@ -7,9 +7,10 @@ import asyncio
 from aiohttp import web
 
 from flota.gateway.http import Call, Route, answer, nothing
-from flota.gateway.translation import requests, responses
+from flota.gateway.translation import requests
 from flota.gateway.translation.fields import PORTS, UINT32
 from flota.gateway.translation.preserve_unknown import keep_swarm_unknown_to_docker
+from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, GetUnlockKeyRequest, UpdateClusterRequest
 from flota.v1.local_pb2 import InitRequest, JoinRequest, LeaveRequest, UnlockRequest
 from flota.v1.types_pb2 import NodeAvailability, Version

@@ -9,7 +9,7 @@ from aiohttp import web
 from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer
 from flota.gateway.selection import ServiceTask
-from flota.gateway.translation import responses
+from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import (
     GetNodeRequest,
     GetServiceRequest,

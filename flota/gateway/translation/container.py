@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from flota.gateway.translation.values import word
+from flota.specs.docker_api.responses import endpoint_id, mac_on
+from flota.specs.docker_api.values import word
 from flota.v1 import ids
 from flota.v1.container_labels import container_labels
 from flota.v1.containers_pb2 import PlainContainer
-from flota.v1.mac_addresses import mac_of
-from flota.v1.network_options import HOST, IPVLAN, SHARED
+from flota.v1.network_options import HOST, SHARED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.task_states import is_terminal, task_name
 from flota.v1.types_pb2 import ContainerHealth, Mount, PortConfig, TaskState
@@ -183,11 +182,6 @@ def _propagation(mount: Mount) -> str:
     return word(Mount.Propagation.Name(mount.bind_propagation), "PROPAGATION_")
 
 
-def mac_on(network: Network | None, address: str) -> str:
-    """The MAC of a container that has `address` on a network; empty where it is its node's (ipvlan)."""
-    return "" if network is not None and network.spec.driver.name == IPVLAN else mac_of(address)
-
-
 def endpoints(task: Task, networks: Mapping[str, Network]) -> Json:
     """Its endpoints, by network name."""
     found = {}
@@ -225,11 +219,6 @@ def log_attributes(task: Task) -> dict[str, str]:
     asked = (("labels", container_labels(task)), ("env", variables))
     found = {key: there[key] for option, there in asked for key in options.get(option, "").split(",") if key in there}
     return dict(sorted(found.items()))
-
-
-def endpoint_id(task_id: str, network_id: str) -> str:
-    """Clients take an empty one for a container that is not connected."""
-    return hashlib.sha256(f"{task_id} {network_id}".encode()).hexdigest()
 
 
 def _first(addresses: Iterable[str], version: int) -> str:

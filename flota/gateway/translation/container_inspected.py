@@ -16,7 +16,7 @@ from flota.gateway.translation.container import (
     status,
 )
 from flota.gateway.translation.host_config import config_as_asked, host_config, port_map, with_image
-from flota.gateway.translation.values import NEVER, time_of
+from flota.specs.docker_api.values import NEVER, time_of
 from flota.specs.docker_json import to_json
 from flota.v1.container_labels import container_labels
 from flota.v1.network_options import BRIDGE

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from flota.gateway.translation import responses
-from flota.gateway.translation.values import word
+from flota.specs.docker_api import responses
+from flota.specs.docker_api.values import word
 from flota.v1.container_labels import container_labels
 from flota.v1.containers_pb2 import ContainerEvent
 from flota.v1.control_pb2 import WatchMessage

@@ -12,7 +12,7 @@ from typing import Any
 
 from flota.gateway.translation.container import Local, network_mode, program
 from flota.gateway.translation.fields import Fields
-from flota.gateway.translation.values import word
+from flota.specs.docker_api.values import word
 from flota.specs.docker_json import shown_host_config
 from flota.specs.syntax.security_options import written
 from flota.v1.containers_pb2 import PlainContainer

@@ -8,9 +8,9 @@ import platform
 from collections.abc import Sequence
 from pathlib import Path
 
-from flota.gateway.translation.responses import cluster as cluster_shape
-from flota.gateway.translation.shapes import Json
-from flota.gateway.translation.values import word
+from flota.specs.docker_api.responses import cluster as cluster_shape
+from flota.specs.docker_api.shapes import Json
+from flota.specs.docker_api.values import word
 from flota.specs.docker_json import to_json
 from flota.v1 import log_drivers
 from flota.v1.local_pb2 import InfoResponse

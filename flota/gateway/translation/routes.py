@@ -1,22 +1,16 @@
-"""Routes of the front door, and the CA for their certificates (ACME), in the style of Docker's API. Both ways; pure."""
+"""Routes of the front door, and the CA for their certificates (ACME), from Docker's API. Pure."""
 
 from __future__ import annotations
 
 from flota.gateway.translation.fields import Fields
-from flota.gateway.translation.shapes import Json, some
 from flota.specs.syntax.traefik import read_labels
 from flota.v1.front_door import place_of
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import AcmeConfig, ServiceSpec
 
 
-def shown_acme(acme: AcmeConfig) -> Json:
-    """`Acme` of a swarm; an empty one is shown, too."""
-    return {"Email": acme.email} | some(Server=acme.server, ServerRoot=acme.server_root, DnsCommand=acme.dns_command)
-
-
 def asked_acme(given: Fields) -> AcmeConfig:
-    """The inverse. Raises InvalidArgument."""
+    """`Acme` of a swarm. Raises InvalidArgument."""
     return AcmeConfig(
         email=given.text("Email"),
         server=given.text("Server"),

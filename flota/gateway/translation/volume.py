@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from flota.gateway.translation.values import time_of
+from flota.specs.docker_api.values import time_of
 from flota.v1.types_pb2 import Volume
 
 

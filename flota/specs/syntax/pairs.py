@@ -32,3 +32,11 @@ def read_pairs(text: str, known: Collection[str] = (), alone: Collection[str] = 
         if value != value.strip():
             raise BadValue(text, f"a blank stands before or after the value in {field!r}")
         yield key, value
+
+
+def key_value(text: str) -> tuple[str, str]:
+    """KEY=VALUE; KEY alone has an empty value (labels)."""
+    key, _, value = text.partition("=")
+    if not key or any(character.isspace() for character in key):
+        raise BadValue(text, "KEY=VALUE is needed, without blanks in KEY")
+    return key, value

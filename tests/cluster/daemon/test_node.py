@@ -14,6 +14,7 @@ from cryptography import x509
 from flota.node import certificate, cluster_sync, join
 from flota.node import record as records
 from flota.node.cluster_sync import ClusterSync
+from flota.node.expired_certificate import after_refusal
 from flota.node.node import Node, Programs
 from flota.node.options import DaemonOptions
 from flota.node.paths import NodePaths
@@ -168,7 +169,7 @@ async def test_a_certificate_that_ran_out_is_told_from_a_wrong_clock(
         assert error.startswith("this node's certificate was good until ")
         assert "run flota swarm leave, then what flota swarm join-token worker prints on a manager" in error
         # No manager believes it any longer, but one of them tells the time.
-        assert not await certificate.after_refusal(node, [free_address(), begun.address])
+        assert not await after_refusal(node, [free_address(), begun.address])
         state, error = state_of(node, AgentStatusResponse())
         assert error.startswith("the clock of this machine says ")
         assert f"that of the manager at {begun.address} " in error

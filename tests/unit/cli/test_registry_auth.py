@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from flota.cli.failures import CommandFailed
-from flota.cli.registry_auth import credentials_for, registry_of
+from flota.cli.session import warn
+from flota.client.errors import ClientError
+from flota.client.registry_auth import credentials_for, registry_of
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -90,7 +91,7 @@ def test_credential_helpers(config: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert read(credentials_for("good:1/app"))["password"] == "s"
     assert read(credentials_for("token:1/app"))["identitytoken"] == "t"
     assert credentials_for("other:1/app") == ""
-    with pytest.raises(CommandFailed, match=r"^credential helper docker-credential-mine: its answer is not JSON$"):
+    with pytest.raises(ClientError, match=r"^credential helper docker-credential-mine: its answer is not JSON$"):
         credentials_for("odd:1/app")
     # Docker's client does not look into the file when there is a helper: what stands there may be older.
     config.write_text(json.dumps({"credsStore": "mine", "auths": {"good:1": basic("me", "old")}}))
@@ -98,7 +99,7 @@ def test_credential_helpers(config: Path, monkeypatch: pytest.MonkeyPatch) -> No
     config.write_text(json.dumps({"credsStore": "elsewhere", "auths": {"good:1": basic("me", "copied")}}))
     assert read(credentials_for("good:1/app"))["password"] == "copied"
     config.write_text(json.dumps({"credHelpers": {"good:1": "nope"}}))
-    with pytest.raises(CommandFailed, match=r"^credential helper docker-credential-nope: "):
+    with pytest.raises(ClientError, match=r"^credential helper docker-credential-nope: "):
         credentials_for("good:1/app")
 
 
@@ -112,7 +113,7 @@ def test_credentials_of_a_ci_system_come_first(
     assert capsys.readouterr().err == ""
     for broken in ("{", "[]", '{"auths": 5}'):
         monkeypatch.setenv("DOCKER_AUTH_CONFIG", broken)
-        assert read(credentials_for("reg:5000/app"))["username"] == "me"
+        assert read(credentials_for("reg:5000/app", warn))["username"] == "me"
         assert capsys.readouterr().err.startswith("Warning: DOCKER_AUTH_CONFIG is ignored: ")
 
 
@@ -120,7 +121,7 @@ def test_no_file_is_no_credentials_and_a_broken_one_is_told(config: Path) -> Non
     assert credentials_for("reg:5000/app") == ""
     for broken in ("{", "[]", '{"auths": {"reg:5000": {"auth": "abc"}}}', '{"auths": {"reg:5000": "x"}}'):
         config.write_text(broken)
-        with pytest.raises(CommandFailed, match=f"^cannot read {config}: "):
+        with pytest.raises(ClientError, match=f"^cannot read {config}: "):
             credentials_for("reg:5000/app")
 
 

@@ -224,7 +224,7 @@ def test_a_service_that_is_removed_is_not_waited_for(swarm: Daemon, flota: Flota
 def test_a_service_that_was_removed_before_the_wait_began(
     swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from flota.cli.waiting import Waiter
+    from flota.client.waiting import Waiter
 
     begin = Waiter.run
 
@@ -257,7 +257,7 @@ def test_the_wait_goes_on_when_another_manager_leads(swarm: Daemon, flota: Flota
 def test_a_global_service_without_a_node_is_told_of_and_not_waited_for(
     working: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flota.cli.waiting._NO_NODE_SECONDS", 0.2)
+    monkeypatch.setattr("flota.client.waiting._NO_NODE_SECONDS", 0.2)
     done = create(flota, "--name", "agent", "--mode", "global", "--constraint", "node.labels.x==y", "busybox")
     assert (done.status, done.err) == (0, "")
     assert done.lines[-1] == "agent: no node takes its tasks now; they start when one does"

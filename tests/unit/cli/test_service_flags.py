@@ -11,8 +11,9 @@ from google.protobuf import text_format
 from flota.cli.commands.service_create import create
 from flota.cli.commands.service_update import update
 from flota.cli.environment import read_environment
-from flota.cli.failures import BadFlag, describe
+from flota.cli.failures import describe
 from flota.cli.service.flags import changed_spec, spec_of_flags
+from flota.client.errors import InvalidInput
 from flota.v1.specs_pb2 import ServiceSpec
 
 ONE = "replicated { replicas: 1 }"
@@ -267,7 +268,7 @@ def test_env_files_come_before_env_and_take_what_is_there(tmp_path: Path, monkey
         file.write_text("LEVEL=5\r\n", encoding)
         assert list(created("--env-file", str(file)).task.container.env) == ["LEVEL=5"]
     file.write_bytes(b"A=\xff\xfe")
-    with pytest.raises(BadFlag, match=r"invalid --env-file: .*/env:1: it is not text in UTF-8"):
+    with pytest.raises(InvalidInput, match=r"invalid --env-file: .*/env:1: it is not text in UTF-8"):
         created("--env-file", str(file))
 
 
@@ -356,7 +357,7 @@ BAD = [
 
 @pytest.mark.parametrize(("argv", "said"), BAD)
 def test_a_bad_value_is_one_line_with_flag_value_and_what_is_allowed(argv: str, said: str) -> None:
-    with pytest.raises(BadFlag) as caught:
+    with pytest.raises(InvalidInput) as caught:
         created(*argv.split())
     assert str(caught.value).startswith(said)
     assert "\n" not in str(caught.value)
@@ -371,7 +372,7 @@ def test_numbers_that_no_field_can_hold_are_the_users_error(flag: str) -> None:
 
 
 def test_labels_have_no_blanks_in_their_keys() -> None:
-    with pytest.raises(BadFlag, match="without blanks in KEY"):
+    with pytest.raises(InvalidInput, match="without blanks in KEY"):
         created("--label", "a b=1")
 
 
@@ -475,7 +476,7 @@ def test_update_without_flags_changes_nothing() -> None:
     ],
 )
 def test_updates_that_cannot_be(argv: str, said: str) -> None:
-    with pytest.raises(BadFlag, match=f"^{said}$"):
+    with pytest.raises(InvalidInput, match=f"^{said}$"):
         updated(spec(BEFORE), *argv.split())
 
 

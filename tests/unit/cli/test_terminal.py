@@ -4,7 +4,7 @@ import pytest
 
 from flota.cli.failures import BadFlag
 from flota.cli.terminal import detach_keys
-from flota.gateway.translation.detaching import USUAL, Detaching
+from flota.specs.syntax.detach_keys import USUAL, Detaching
 
 
 def test_keys_as_people_write_them() -> None:

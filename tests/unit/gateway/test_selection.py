@@ -12,8 +12,8 @@ from flota.gateway.filters import Filters
 from flota.gateway.selection import AnyNetwork, Container, ServiceTask
 from flota.gateway.translation import container
 from flota.gateway.translation.events import Event
-from flota.gateway.translation.values import NANO, parse_moment
 from flota.rpc.errors import InvalidArgument
+from flota.specs.docker_api.values import NANO, parse_moment
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.objects_pb2 import Network, Node, Secret, Service, Task

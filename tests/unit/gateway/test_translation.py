@@ -7,10 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flota.gateway.translation import requests, responses, shown_spec
+from flota.gateway.translation import requests
 from flota.gateway.translation.fields import Fields
 from flota.gateway.translation.preserve_unknown import keep_swarm_unknown_to_docker
 from flota.rpc.errors import FlotaError, InvalidArgument, Unsupported
+from flota.specs.docker_api import responses, shown_spec
 from flota.specs.docker_json import keep_ours
 from flota.v1 import objects_pb2 as objects
 from flota.v1 import specs_pb2 as specs

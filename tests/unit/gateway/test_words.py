@@ -10,8 +10,8 @@ from flota.gateway.failures import failure_of
 from flota.gateway.filters import Filters
 from flota.gateway.streams import STDERR, frame
 from flota.gateway.translation.events import event_of, events_of
-from flota.gateway.translation.values import parse_time
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfSequence, Unavailable
+from flota.specs.docker_api.values import parse_time
 from flota.v1.containers_pb2 import ContainerEvent
 from flota.v1.control_pb2 import WatchMessage
 from flota.v1.store_pb2 import StoreAction

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.cli.output.services import mode_words
+from flota.client.summaries import mode_words
 from flota.manager.operations.rules import check_service
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World

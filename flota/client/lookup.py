@@ -8,19 +8,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
-from flota.cli.failures import CommandFailed
+from flota.client.errors import ClientError, Missing
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
     from flota.v1.objects_pb2 import Config, Network, Node, Secret, Service, Task
 
 T = TypeVar("T")
 # Concurrent look-ups.
-_AT_ONCE = 20
-
-
-class Missing(CommandFailed):
-    """There is no such thing."""
+_BATCH_SIZE = 20
 
 
 async def _asked(kind: str, wanted: str, call: Awaitable[T]) -> T:
@@ -40,8 +36,8 @@ async def every(session: Session, find: Callable[[Session, str], Awaitable[T]], 
 
     found: list[T] = []
     words = list(wanted)
-    for start in range(0, len(words), _AT_ONCE):
-        found += await asyncio.gather(*(find(session, word) for word in words[start : start + _AT_ONCE]))
+    for start in range(0, len(words), _BATCH_SIZE):
+        found += await asyncio.gather(*(find(session, word) for word in words[start : start + _BATCH_SIZE]))
     return found
 
 
@@ -51,12 +47,12 @@ async def each(
     """The objects found for `wanted`, in order, and an error line for each other one."""
     import grpc
 
-    from flota.cli.session import failure_of
+    from flota.client.session import failure_of
 
     async def one(session: Session, word: str) -> T | str:
         try:
             return await find(session, word)
-        except CommandFailed as failure:
+        except ClientError as failure:
             return str(failure)
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.UNAVAILABLE:
@@ -66,12 +62,6 @@ async def each(
     answers = await every(session, one, wanted)
     found = [answer for answer in answers if not isinstance(answer, str)]
     return found, [answer for answer in answers if isinstance(answer, str)]
-
-
-def fail_with(failures: Iterable[str]) -> None:
-    """Raise CommandFailed with a line for each failure, if any."""
-    if lines := list(failures):
-        raise CommandFailed("\nflota: ".join(lines))
 
 
 async def service(session: Session, wanted: str) -> Service:
@@ -91,11 +81,11 @@ async def node(session: Session, wanted: str) -> Node:
 
 
 async def own_node_id(session: Session) -> str:
-    """The id of the node whose daemon this is. Raises CommandFailed when it is in no swarm."""
+    """The id of the node whose daemon this is. Raises ClientError when it is in no swarm."""
 
     node_id = (await session.info()).node_id
     if not node_id:
-        raise CommandFailed("this node is not part of a swarm (flota swarm init, flota swarm join)")
+        raise ClientError("this node is not part of a swarm (flota swarm init, flota swarm join)")
     return node_id
 
 

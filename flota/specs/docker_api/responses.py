@@ -6,14 +6,12 @@ Only translates; fields that Docker lacks are added under names of the same styl
 from __future__ import annotations
 
 import base64
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 
-from flota.gateway.translation.container import endpoint_id, mac_on
-from flota.gateway.translation.routes import shown_acme
-from flota.gateway.translation.shapes import Json, driver, head, named, some
-from flota.gateway.translation.shown_spec import service_spec, task_spec
-from flota.gateway.translation.values import time_of, word
-from flota.rpc.auth import x509_facts
+from flota.specs.docker_api.shapes import Json, driver, head, named, some
+from flota.specs.docker_api.shown_spec import service_spec, task_spec
+from flota.specs.docker_api.values import time_of, word
 from flota.specs.docker_json import to_json
 from flota.specs.syntax.units import nanoseconds_of
 from flota.specs.words import word as word_of
@@ -22,6 +20,9 @@ from flota.v1 import objects_pb2 as objects
 from flota.v1 import types_pb2 as types
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.ids import container_id
+from flota.v1.mac_addresses import mac_of
+from flota.v1.network_options import IPVLAN
+from flota.v1.specs_pb2 import AcmeConfig
 from flota.v1.task_states import short_name, task_name
 
 Networks = Mapping[str, objects.Network]
@@ -309,11 +310,15 @@ def config(config: objects.Config) -> Json:
 
 def _tls_info(root: objects.RootCa) -> Json:
     """The root CA that nodes trust, and the issuer of new certificates: the new root during a rotation."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
     shape: Json = {"TrustRoot": root.certificate.decode(errors="replace")}
     if signs := root.rotation.certificate or root.certificate:
-        facts = x509_facts.read(signs)
-        shape["CertIssuerSubject"] = base64.b64encode(facts.subject_der).decode()
-        shape["CertIssuerPublicKey"] = base64.b64encode(facts.public_key_der).decode()
+        issuer = x509.load_pem_x509_certificate(signs)
+        key = issuer.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        shape["CertIssuerSubject"] = base64.b64encode(issuer.subject.public_bytes()).decode()
+        shape["CertIssuerPublicKey"] = base64.b64encode(key).decode()
     return shape
 
 
@@ -366,3 +371,18 @@ def cluster(cluster: objects.Cluster) -> Json:
         "SubnetSize": cluster.subnet_length,
         "DataPathPort": cluster.data_path_port,
     }
+
+
+def mac_on(network: objects.Network | None, address: str) -> str:
+    """The MAC of a container that has `address` on a network; empty where it is its node's (ipvlan)."""
+    return "" if network is not None and network.spec.driver.name == IPVLAN else mac_of(address)
+
+
+def endpoint_id(task_id: str, network_id: str) -> str:
+    """The id of a task's endpoint; never empty, which clients take for a container that is not connected."""
+    return hashlib.sha256(f"{task_id} {network_id}".encode()).hexdigest()
+
+
+def shown_acme(acme: AcmeConfig) -> Json:
+    """`Acme` of a swarm; an empty one is shown, too."""
+    return {"Email": acme.email} | some(Server=acme.server, ServerRoot=acme.server_root, DnsCommand=acme.dns_command)

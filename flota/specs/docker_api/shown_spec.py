@@ -1,6 +1,6 @@
 """The spec of a service, and of its tasks, in the format of Docker's API (moby api/swagger.yaml).
 
-flota.specs.docker_json translates the parts; this module the fields around them. The inverse is requests.py.
+flota.specs.docker_json translates the parts; this module the fields around them. The inverse is in the gateway.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
     from flota.v1.image_references import ImageReference
     from flota.v1.objects_pb2 import Service
     from flota.v1.specs_pb2 import ServiceSpec
@@ -89,10 +89,10 @@ async def pin_all(
 
 
 async def _pinned(session: Session, image: str) -> _Pinned:
-    """NAME:TAG@DIGEST. Raises _NotPinned, CommandFailed (credentials)."""
+    """NAME:TAG@DIGEST. Raises _NotPinned, ClientError (credentials)."""
     import grpc
 
-    from flota.cli.registry_auth import credentials_for
+    from flota.client.registry_auth import credentials_for
     from flota.v1.image_references import ImageReference
     from flota.v1.local_pb2 import ResolveImageRequest
 
@@ -103,7 +103,7 @@ async def _pinned(session: Session, image: str) -> _Pinned:
         return _Pinned(image)
     if name.digest:
         return _Pinned(image)
-    request = ResolveImageRequest(reference=image, registry_auth=credentials_for(image))
+    request = ResolveImageRequest(reference=image, registry_auth=credentials_for(image, session.warn))
     try:
         found = await session.agent.ResolveImage(request, timeout=_LIMIT)
     except grpc.aio.AioRpcError as error:

@@ -2,7 +2,7 @@
 
 A task counts when it runs, or has completed, with the service's current spec. Failures are counted from the start of
 the wait: a slot that fails repeatedly will not converge, and the user should learn why. Makes no calls and prints
-nothing (waiting.py does).
+nothing (client/waiting.py does).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from flota.gateway.translation.values import time_of
+from flota.specs.docker_api.values import time_of
 from flota.specs.syntax.units import nanoseconds_of
 from flota.v1 import types_pb2 as types
 

@@ -1,20 +1,20 @@
-"""Stale reads (flota.rpc.staleness): requests them, and warns on standard error when a command shows one."""
+"""Stale reads (flota.rpc.staleness): requests them, and reports an answer that is stale."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-import click
 import grpc.aio
 
 from flota.rpc.staleness import CONSISTENCY_KEY, stale_reason
 
 
 class StaleWarning(grpc.aio.UnaryUnaryClientInterceptor):
-    """Warns if the trailing metadata of an answer marks it as stale."""
+    """Reports the first answer whose trailing metadata marks it as stale."""
 
-    def __init__(self) -> None:
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
         self._said = False
 
     async def intercept_unary_unary(
@@ -25,7 +25,7 @@ class StaleWarning(grpc.aio.UnaryUnaryClientInterceptor):
         reason = stale_reason(await call.trailing_metadata())
         if reason and not self._said:
             self._said = True
-            click.echo(f"flota: warning: this may be old: {reason}", err=True)
+            self._report(reason)
         return call
 
 

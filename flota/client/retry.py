@@ -13,7 +13,7 @@ T = TypeVar("T")
 _ATTEMPTS = 5
 
 
-async def with_newest(once: Callable[[], Awaitable[T]]) -> T:
+async def retry_on_conflict(once: Callable[[], Awaitable[T]]) -> T:
     """Run `once` (read, change, write) until no other change comes in between; raises the last refusal."""
     import grpc
 

@@ -10,13 +10,12 @@ import base64
 import json
 import os
 import subprocess
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-import click
-
-from flota.cli.failures import CommandFailed
+from flota.client.errors import ClientError
 from flota.stacks.encodings import decoded
 
 _HUB = "https://index.docker.io/v1/"
@@ -30,10 +29,10 @@ def registry_of(image: str) -> str:
     return first if slash and ("." in first or ":" in first or first == "localhost") else _HUB
 
 
-def credentials_for(image: str) -> str:
-    """Docker's X-Registry-Auth for the registry of `image`; empty when there are none. Raises CommandFailed."""
+def credentials_for(image: str, warn: Callable[[str], None] | None = None) -> str:
+    """Docker's X-Registry-Auth for the registry of `image`; empty when there are none. Raises ClientError."""
     registry = registry_of(image)
-    found = _given(registry, os.environ.get(_VARIABLE, "")) or _kept(registry)
+    found = _given(registry, os.environ.get(_VARIABLE, ""), warn) or _kept(registry)
     return encoded(found, registry) if found else ""
 
 
@@ -48,7 +47,7 @@ def key_of(host: str) -> str:
 
 
 def store(host: str, user: str, password: str) -> bool:
-    """Store credentials; True when a credential helper has them instead of the file. Raises CommandFailed."""
+    """Store credentials; True when a credential helper has them instead of the file. Raises ClientError."""
     registry, config = key_of(host), _read()
     helper = _helper(config, registry)
     if helper:
@@ -62,7 +61,7 @@ def store(host: str, user: str, password: str) -> bool:
 
 
 def erase(host: str) -> bool:
-    """Remove credentials; returns whether there were any. Raises CommandFailed."""
+    """Remove credentials; returns whether there were any. Raises ClientError."""
     registry, config = key_of(host), _read()
     auths = _auths(config)
     known = [key for key in auths if _is_of(key, registry)]
@@ -77,29 +76,30 @@ def erase(host: str) -> bool:
 
 
 @cache
-def _given(registry: str, text: str) -> dict[str, str]:
+def _given(registry: str, text: str, warn: Callable[[str], None] | None) -> dict[str, str]:
     """Credentials in the `text` of DOCKER_AUTH_CONFIG, which CI systems set. One that cannot be read is ignored."""
     try:
         return _stored(json.loads(text).get("auths") or {}, registry) if text.strip() else {}
     except (ValueError, AttributeError, TypeError) as error:
-        click.echo(f"Warning: {_VARIABLE} is ignored: {error}", err=True)
+        if warn is not None:
+            warn(f"{_VARIABLE} is ignored: {error}")
         return {}
 
 
 def _kept(registry: str) -> dict[str, str]:
-    """Credentials of the helper, or else of the file, which may have older ones. Raises CommandFailed."""
+    """Credentials of the helper, or else of the file, which may have older ones. Raises ClientError."""
     config = _read()
     try:
         stored = _stored(_auths(config), registry)
         try:
             return _helped(config, registry) or stored
-        except CommandFailed:
+        except ClientError:
             # The file may come from a machine with another helper.
             if stored:
                 return stored
             raise
     except (ValueError, AttributeError, TypeError) as error:
-        raise CommandFailed(f"cannot read {_file()}: {error}") from None
+        raise ClientError(f"cannot read {_file()}: {error}") from None
 
 
 def _file() -> Path:
@@ -112,9 +112,9 @@ def _read() -> dict[str, Any]:
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
-        raise CommandFailed(f"cannot read {_file()}: {error}") from None
+        raise ClientError(f"cannot read {_file()}: {error}") from None
     if not isinstance(config, dict):
-        raise CommandFailed(f"cannot read {_file()}: it is not a JSON object")
+        raise ClientError(f"cannot read {_file()}: it is not a JSON object")
     return config
 
 
@@ -130,7 +130,7 @@ def _write(config: dict[str, Any]) -> None:
         # The file may be a symbolic link: replace its target.
         new.replace(path.resolve())
     except OSError as error:
-        raise CommandFailed(f"cannot write {path}: {error.strerror}") from None
+        raise ClientError(f"cannot write {path}: {error.strerror}") from None
 
 
 def _helper(config: dict[str, Any], registry: str) -> str:
@@ -142,9 +142,9 @@ def _run_helper(helper: str, word: str, told: str) -> None:
     try:
         done = subprocess.run([program, word], input=told, capture_output=True, text=True, timeout=30)
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CommandFailed(f"credential helper {program}: {error}") from None
+        raise ClientError(f"credential helper {program}: {error}") from None
     if done.returncode:
-        raise CommandFailed(f"credential helper {program}: {done.stdout.strip() or f'exit code {done.returncode}'}")
+        raise ClientError(f"credential helper {program}: {done.stdout.strip() or f'exit code {done.returncode}'}")
 
 
 def _stored(auths: dict[str, Any], registry: str) -> dict[str, str]:
@@ -164,7 +164,7 @@ def _stored(auths: dict[str, Any], registry: str) -> dict[str, str]:
 def _auths(config: dict[str, Any]) -> dict[str, Any]:
     auths = config.get("auths") or {}
     if not isinstance(auths, dict):
-        raise CommandFailed(f"cannot read {_file()}: auths is not a JSON object")
+        raise ClientError(f"cannot read {_file()}: auths is not a JSON object")
     return auths
 
 
@@ -188,13 +188,13 @@ def _helped(config: dict[str, Any], registry: str) -> dict[str, str]:
             [f"docker-credential-{helper}", "get"], input=registry, capture_output=True, text=True, timeout=30
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise CommandFailed(f"credential helper docker-credential-{helper}: {error}") from None
+        raise ClientError(f"credential helper docker-credential-{helper}: {error}") from None
     if done.returncode:
         return {}
     try:
         answer = json.loads(done.stdout)
     except ValueError:
-        raise CommandFailed(f"credential helper docker-credential-{helper}: its answer is not JSON") from None
+        raise ClientError(f"credential helper docker-credential-{helper}: its answer is not JSON") from None
     if answer.get("Username") == "<token>":
         return {"identitytoken": answer["Secret"]}
     return {"username": answer.get("Username", ""), "password": answer.get("Secret", "")}

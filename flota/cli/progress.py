@@ -1,0 +1,155 @@
+"""Shows the progress of services until they have converged.
+
+On a terminal a line per task is redrawn in place; elsewhere only what is new is printed. Ctrl-C ends the wait, never
+the work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+
+from flota.cli.screen import order, shown
+from flota.client.session import Session
+from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
+from flota.specs.convergence import Progress, TaskLine
+from flota.v1.objects_pb2 import Service, Task
+
+_MAX_BARS = 20
+_BAR = 30
+
+
+class PlainDisplay(Display):
+    """Lines, each once: for files, pipes and logs."""
+
+    def __init__(self, several: bool) -> None:
+        self._several = several
+        self._last: dict[str, str] = {}
+        self._notes: set[str] = set()
+
+    def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
+        prefix = f"{name}: " if self._several else ""
+        if progress.message:
+            self.note(prefix + progress.message)
+        for line in progress.lines:
+            if line.note:
+                self.note(f"{prefix}{line.place}/{progress.wanted}: {line.state}: {line.note}")
+        self._once(
+            name, "progress", f"{prefix}overall progress: {progress.done} out of {progress.wanted} {progress.word}"
+        )
+        if seconds_left is None:
+            self._last.pop(f"{name} verify", None)
+        elif seconds_left > 0:
+            if f"{name} verify" not in self._last:
+                self._once(name, "verify", prefix + waiting_line(seconds_left))
+        else:
+            self._once(name, "verify", f"{prefix}verify: Service {name} converged")
+
+    def note(self, text: str) -> None:
+        if text not in self._notes:
+            self._notes.add(text)
+            print(text, flush=True)
+
+    def _once(self, name: str, what: str, text: str) -> None:
+        if self._last.get(f"{name} {what}") != text:
+            self._last[f"{name} {what}"] = text
+            print(text, flush=True)
+
+
+class LiveDisplay(Display):
+    """A block of lines at the cursor, redrawn at most ten times a second."""
+
+    def __init__(self, several: bool) -> None:
+        self._several = several
+        self._blocks: dict[str, list[str]] = {}
+        self._notes: list[str] = []
+        self._drawn = 0
+        self._drawn_at = 0.0
+        self.due = False
+
+    def show(self, name: str, progress: Progress, seconds_left: float | None) -> None:
+        self._blocks[name] = list(self._lines(name, progress, seconds_left))
+        self.due = True
+        if time.monotonic() - self._drawn_at >= REDRAW_SECONDS:
+            self._draw()
+
+    def note(self, text: str) -> None:
+        if text not in self._notes:
+            self._notes.append(text)
+            self.due = True
+
+    def close(self) -> None:
+        if self.due:
+            self._draw()
+
+    def _lines(self, name: str, progress: Progress, left: float | None) -> list[str]:
+        prefix = f"{name}: " if self._several else ""
+        lines = [prefix + overall_line(progress)]
+        if progress.message:
+            lines.append(f"{prefix}{progress.message}")
+        if not self._several and len(progress.lines) <= _MAX_BARS:
+            lines += [bar(line, progress.wanted) for line in progress.lines]
+        else:
+            lines += [f"{prefix}{line.place}: {line.note}" for line in progress.lines if line.note][:3]
+        if left is not None:
+            lines.append(prefix + (waiting_line(left) if left > 0 else f"verify: Service {name} converged"))
+        return lines
+
+    def _draw(self) -> None:
+        width, height = shutil.get_terminal_size()
+        lines = [line for block in self._blocks.values() for line in block] + self._notes
+        lines = [line[: width - 1] for line in lines[-(height - 1) :]]
+        back = f"\x1b[{self._drawn}A" if self._drawn else ""
+        order(back + "".join(f"\r\x1b[2K{shown(line)}\n" for line in lines) + "\x1b[J")
+        sys.stdout.flush()
+        self._drawn, self._drawn_at, self.due = len(lines), time.monotonic(), False
+
+
+def bar(line: TaskLine, wanted: int) -> str:
+    """The progress line of one task: state, node and error."""
+    filled = line.tenths * _BAR // 10
+    drawn = "=" * filled + (">" if filled < _BAR else "=") + " " * (_BAR - filled)
+    place = f"{line.place}/{wanted}" if line.place.isdigit() else line.place
+    return f"{place}: {line.state:<10} [{drawn}] {line.node} {line.note}".rstrip()
+
+
+def overall_line(progress: Progress) -> str:
+    """The line with the number of ready tasks and the total."""
+    return f"overall progress: {progress.done} out of {progress.wanted} {progress.word}"
+
+
+def waiting_line(seconds: float) -> str:
+    """Docker's message while tasks must prove stable."""
+    return f"verify: Waiting {max(1, round(seconds))} seconds to verify that tasks are stable..."
+
+
+async def wait_for(
+    session: Session,
+    services: Sequence[Service],
+    quiet: bool = False,
+    history: Sequence[Task] = (),
+    hint: str = "",
+    rollback_wanted: bool = False,
+    standstill: float | None = None,
+) -> None:
+    """Wait until `services` are stable, with a progress display unless `quiet`. Ctrl-C ends the wait, not the work.
+
+    Raises NotConverged with the reason. `hint` is the command that shows further progress.
+    """
+    if not services:
+        return
+    several = len(services) > 1
+    display = Display() if quiet else LiveDisplay(several) if sys.stdout.isatty() else PlainDisplay(several)
+    waiter = Waiter(session, services, display, rollback_wanted, standstill=standstill)
+    waiter.history(history)
+    try:
+        await waiter.run()
+    except asyncio.CancelledError:
+        hint = hint or f"flota service ps {services[0].id}"
+        print(f"Operation continuing in background.\nUse `{hint}` to check progress.", flush=True)
+        task = asyncio.current_task()
+        if task is not None:
+            task.uncancel()

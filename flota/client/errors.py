@@ -1,0 +1,33 @@
+"""Errors of the client. The text of each is written for the user."""
+
+
+class ClientError(Exception):
+    """The base of all errors of the client."""
+
+
+class InvalidInput(ClientError):
+    """The client found an argument invalid, and sent nothing."""
+
+
+class Unavailable(ClientError):
+    """The daemon cannot be reached, or the cluster has no leader. A write may or may not have been applied."""
+
+
+class Missing(ClientError):
+    """The object does not exist."""
+
+
+class Refused(ClientError):
+    """The daemon refused the request."""
+
+
+class Forbidden(Refused):
+    """The caller's role or certificate does not allow the request."""
+
+
+class Conflict(Refused):
+    """The name is taken, or the object has changed since it was read."""
+
+
+class NotConverged(ClientError):
+    """A service will not converge."""

@@ -1,0 +1,93 @@
+"""Reads the logs of tasks, in order, also across a change of leader."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.client.reconnect import RECONNECT_SECONDS
+from flota.client.session import Session
+from flota.specs.syntax.units import NANO
+from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsRequest
+
+_RETRY_SECONDS = 0.2
+# An unfinished line is passed on once it has this length.
+_MAX_LINE = 1 << 20
+
+
+class LineSink(ABC):
+    """Joins the parts of lines, for each task and stream; a subclass gets the whole lines."""
+
+    def __init__(self) -> None:
+        self._parts: dict[tuple[str, int], tuple[LogMessage, bytes]] = {}
+
+    @abstractmethod
+    async def show_line(self, message: LogMessage, data: bytes) -> None:
+        """Take a whole line; `message` is its first part."""
+
+    def warn(self, text: str) -> None:  # noqa: B027 - optional
+        """Take a warning of the managers, for example about a node that does not answer."""
+
+    def flush(self) -> None:  # noqa: B027 - optional
+        """Called after each batch of lines."""
+
+    async def write(self, message: LogMessage) -> None:
+        """Pass a message on, or buffer it if its line is incomplete."""
+        key = (message.context.task_id, message.stream)
+        first, before = self._parts.pop(key, (message, b""))
+        data = before + message.data
+        if not data.endswith(b"\n") and len(data) < _MAX_LINE:
+            self._parts[key] = first, data
+            return
+        await self.show_line(first, data)
+
+    async def finish(self) -> None:
+        """Pass the unfinished lines on."""
+        for message, data in self._parts.values():
+            await self.show_line(message, data)
+        self._parts.clear()
+
+
+async def follow(session: Session, selector: LogSelector, options: LogOptions, writer: LineSink) -> None:
+    """Give `writer` the existing lines and, with options.follow, new ones, until the stream ends.
+
+    A followed stream that breaks is reopened at the same position; no line is given twice.
+    """
+    import grpc
+
+    # Time of the last line of each task's streams: now, and before this stream was opened.
+    heard: dict[tuple[str, int], int] = {}
+    before: dict[tuple[str, int], int] = {}
+    deadline = 0.0
+    try:
+        while True:
+            try:
+                stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=options))
+                async for answer in stream:
+                    deadline = time.monotonic() + RECONNECT_SECONDS
+                    for warning in answer.warnings:
+                        writer.warn(warning)
+                    for message in answer.messages:
+                        key, moment = (message.context.task_id, message.stream), message.timestamp.ToNanoseconds()
+                        if moment > before.get(key, -1):
+                            heard[key] = moment
+                            await writer.write(message)
+                    writer.flush()
+                return
+            except grpc.aio.AioRpcError as error:
+                # On the first attempt, report errors at once.
+                gone = error.code() == grpc.StatusCode.UNAVAILABLE and options.follow
+                if not gone or time.monotonic() > deadline:
+                    raise
+            before = dict(heard)
+            if heard:
+                oldest = min(heard.values())
+                options.since.CopyFrom(Timestamp(seconds=oldest // NANO, nanos=oldest % NANO))
+                options.ClearField("tail")
+            await asyncio.sleep(_RETRY_SECONDS)
+    finally:
+        await writer.finish()
+        writer.flush()

@@ -1,0 +1,98 @@
+"""Creates, changes and removes services. The messages are imported on first use, as in session.py."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from flota.client import lookup
+from flota.client.errors import ClientError, InvalidInput
+from flota.client.retry import retry_on_conflict
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.v1.objects_pb2 import Service, ServiceRevision
+    from flota.v1.specs_pb2 import ServiceSpec
+
+
+async def create(session: Session, spec: ServiceSpec) -> Service:
+    """Create a service. Its image is pinned to a digest, in `spec` too; the session gets the warning if that fails."""
+    from flota.client.image_pins import pin
+    from flota.v1.control_pb2 import CreateServiceRequest
+
+    with session.typed_errors():
+        for warning in await pin(session, spec):
+            session.warn(warning)
+        return (await session.control.CreateService(CreateServiceRequest(spec=spec))).service
+
+
+async def change(session: Session, wanted: str, apply: Callable[[ServiceSpec], bool | None]) -> Service:
+    """Let `apply` edit a service's spec, and store it unless `apply` returns False. Returns the service.
+
+    If another change comes in between, `apply` is called again with the new spec.
+    """
+    from flota.v1.control_pb2 import UpdateServiceRequest
+
+    async def once() -> Service:
+        service = await lookup.service(session, wanted)
+        if apply(service.spec) is False:
+            return service
+        request = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
+        return (await session.control.UpdateService(request)).service
+
+    with session.typed_errors():
+        return await retry_on_conflict(once)
+
+
+async def remove(session: Session, wanted: str) -> None:
+    """Remove a service; its tasks stop afterwards."""
+    from flota.v1.control_pb2 import RemoveServiceRequest
+
+    with session.typed_errors():
+        service = await lookup.service(session, wanted)
+        await session.control.RemoveService(RemoveServiceRequest(service_id=service.id))
+
+
+async def revisions_of(session: Session, wanted: str) -> tuple[Service, list[ServiceRevision], dict[str, str]]:
+    """The service, its revisions, and names of networks by id."""
+    from flota.v1.control_pb2 import GetServiceHistoryRequest, ListNetworksRequest
+
+    service = await lookup.service(session, wanted)
+    history = (await session.control.GetServiceHistory(GetServiceHistoryRequest(service_id=service.id))).history
+    networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
+    return service, list(history.revisions), {each.id: each.spec.annotations.name for each in networks}
+
+
+def set_replicas(spec: ServiceSpec, replicas: int) -> None:
+    """Scale a spec. Raises InvalidInput when its mode has no replicas."""
+    if replicas < 0:
+        raise InvalidInput(f"invalid number of replicas {replicas}: it cannot be negative")
+    mode = spec.WhichOneof("mode") or "replicated"
+    if mode == "replicated":
+        spec.replicated.replicas = replicas
+    elif mode == "replicated_job":
+        spec.replicated_job.total_completions = replicas
+    else:
+        raise InvalidInput(
+            f"scale can only be used with replicated or replicated-job mode, not {mode.replace('_', '-')}"
+        )
+
+
+def restart_tasks(spec: ServiceSpec) -> bool:
+    """Replace all tasks. Raises ClientError when there are none to replace."""
+    if spec.stopped:
+        raise ClientError(f"service {spec.annotations.name} is stopped: run flota service start")
+    spec.task.force_update += 1
+    return True
+
+
+def stop_tasks(spec: ServiceSpec) -> bool:
+    """Stop all tasks; False when the service is already stopped."""
+    was, spec.stopped = spec.stopped, True
+    return not was
+
+
+def start_tasks(spec: ServiceSpec) -> bool:
+    """Start the tasks of a stopped service; False when it is not stopped."""
+    was, spec.stopped = spec.stopped, False
+    return was

@@ -1,0 +1,279 @@
+"""The connection to a daemon or a remote manager: opened on first use, with typed errors.
+
+gRPC and the messages are imported on first use, so that `flota --help` and completion stay fast.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from flota.client.errors import ClientError, Conflict, Forbidden, InvalidInput, Missing, Refused, Unavailable
+
+if TYPE_CHECKING:
+    import grpc.aio
+
+    from flota.v1.audit_pb2_grpc import AuditAsyncStub
+    from flota.v1.checks_pb2_grpc import NetworkChecksAsyncStub
+    from flota.v1.control_pb2_grpc import ControlAsyncStub
+    from flota.v1.local_pb2 import InfoResponse
+    from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
+    from flota.v1.logs_pb2_grpc import LogsAsyncStub
+    from flota.v1.tasks_pb2_grpc import TasksAsyncStub
+    from flota.v1.upgrades_pb2_grpc import NodeUpgradesAsyncStub
+    from flota.v1.users_pb2_grpc import UsersAsyncStub
+    from flota.v1.volumes_pb2_grpc import NodeVolumesAsyncStub
+
+# The same as flota.rpc.channels.DEFAULT_HOST; importing that would import gRPC.
+DEFAULT_HOST = "unix:///run/flota/flota.sock"
+_REMOTE, _PORT = "tcp://", 2377
+# By the name of a gRPC status; any other status is a plain ClientError.
+_ERRORS: dict[str, type[ClientError]] = {
+    "UNAVAILABLE": Unavailable,
+    "DEADLINE_EXCEEDED": Unavailable,
+    "NOT_FOUND": Missing,
+    "PERMISSION_DENIED": Forbidden,
+    "UNAUTHENTICATED": Forbidden,
+    "ALREADY_EXISTS": Conflict,
+    "ABORTED": Conflict,
+    "INVALID_ARGUMENT": Refused,
+    "FAILED_PRECONDITION": Refused,
+    "RESOURCE_EXHAUSTED": Refused,
+    "UNIMPLEMENTED": Refused,
+}
+
+
+def _ignore(text: str) -> None:
+    pass
+
+
+class Session:
+    """Stubs of the daemon's services, created on first use."""
+
+    def __init__(
+        self,
+        host: str,
+        consistency: str = "",
+        warn: Callable[[str], None] = _ignore,
+        on_stale: Callable[[str], None] = _ignore,
+    ) -> None:
+        """`consistency`: "stale" if the manager may answer from its own, possibly old, state.
+
+        `warn` gets warnings for the user. `on_stale` gets the reason when an answer is stale without that being asked.
+        """
+        self.host = host
+        self.warn = warn
+        self._on_stale = on_stale
+        self._consistency = consistency
+        self._channel: grpc.aio.Channel | None = None
+
+    @property
+    def channel(self) -> grpc.aio.Channel:
+        """The channel to the daemon."""
+        if self._channel is None:
+            from flota.client.staleness import Consistency, StaleWarning
+            from flota.rpc.channels import local_channel, user_channel
+            from flota.rpc.idempotency import IdempotentCreates
+
+            ages = Consistency(self._consistency) if self._consistency else StaleWarning(self._on_stale)
+            if self.remote:
+                place, address = certificates(), self.host.removeprefix(_REMOTE)
+                try:
+                    self._channel = user_channel(place, address, [ages, IdempotentCreates()])
+                except OSError as error:
+                    raise ClientError(
+                        f"no certificate for {self.host}: {error.filename}: {error.strerror} (FLOTA_CERT_PATH; an "
+                        "admin makes one: flota user create)"
+                    ) from None
+            else:
+                self._channel = local_channel(self.host, [ages, IdempotentCreates()])
+        return self._channel
+
+    @property
+    def remote(self) -> bool:
+        """Whether the session is with a remote manager instead of this machine's daemon."""
+        return self.host.startswith(_REMOTE)
+
+    async def info(self) -> InfoResponse:
+        """This machine's data from its daemon; empty for a remote manager."""
+        from flota.v1.local_pb2 import InfoRequest, InfoResponse
+
+        return InfoResponse() if self.remote else await self.local.Info(InfoRequest())
+
+    @functools.cached_property
+    def users(self) -> UsersAsyncStub:
+        """Users that may connect from other machines."""
+        from flota.v1.users_pb2_grpc import UsersStub
+
+        return UsersStub(self.channel)
+
+    @functools.cached_property
+    def audit(self) -> AuditAsyncStub:
+        """The audit log."""
+        from flota.v1.audit_pb2_grpc import AuditStub
+
+        return AuditStub(self.channel)
+
+    @functools.cached_property
+    def control(self) -> ControlAsyncStub:
+        """The control API of the cluster."""
+        from flota.v1.control_pb2_grpc import ControlStub
+
+        return ControlStub(self.channel)
+
+    @functools.cached_property
+    def logs(self) -> LogsAsyncStub:
+        """Logs of tasks."""
+        from flota.v1.logs_pb2_grpc import LogsStub
+
+        return LogsStub(self.channel)
+
+    @functools.cached_property
+    def tasks(self) -> TasksAsyncStub:
+        """Exec, attach and other calls to running tasks."""
+        from flota.v1.tasks_pb2_grpc import TasksStub
+
+        return TasksStub(self.channel)
+
+    @functools.cached_property
+    def volumes(self) -> NodeVolumesAsyncStub:
+        """Calls for volumes of other nodes."""
+        from flota.v1.volumes_pb2_grpc import NodeVolumesStub
+
+        return NodeVolumesStub(self.channel)
+
+    @functools.cached_property
+    def checks(self) -> NetworkChecksAsyncStub:
+        """The nodes' network checks."""
+        from flota.v1.checks_pb2_grpc import NetworkChecksStub
+
+        return NetworkChecksStub(self.channel)
+
+    @functools.cached_property
+    def upgrades(self) -> NodeUpgradesAsyncStub:
+        """The nodes' releases, and their upgrades."""
+        from flota.v1.upgrades_pb2_grpc import NodeUpgradesStub
+
+        return NodeUpgradesStub(self.channel)
+
+    @functools.cached_property
+    def local(self) -> LocalAsyncStub:
+        """The local daemon's API."""
+        from flota.v1.local_pb2_grpc import LocalStub
+
+        return LocalStub(self.channel)
+
+    @functools.cached_property
+    def agent(self) -> AgentAsyncStub:
+        """The local worker's API."""
+        from flota.v1.local_pb2_grpc import AgentStub
+
+        return AgentStub(self.channel)
+
+    @contextmanager
+    def typed_errors(self) -> Iterator[None]:
+        """Turn gRPC's error for a failed call within the block into a ClientError."""
+        import grpc
+
+        try:
+            yield
+        except grpc.aio.AioRpcError as error:
+            raise failure_of(error, self.host) from error
+
+    async def close(self) -> None:
+        """Close the channel, if there is one."""
+        if self._channel is not None:
+            await self._channel.close()
+
+
+@asynccontextmanager
+async def connect(
+    host: str = "",
+    consistency: str = "",
+    warn: Callable[[str], None] = _ignore,
+    on_stale: Callable[[str], None] = _ignore,
+) -> AsyncIterator[Session]:
+    """A session with `host`, FLOTA_HOST or the local daemon. A failed call leaves the block as a ClientError."""
+    session = Session(address_of(host or os.environ.get("FLOTA_HOST") or DEFAULT_HOST), consistency, warn, on_stale)
+    try:
+        with session.typed_errors():
+            yield session
+    finally:
+        await session.close()
+
+
+def certificates() -> Path:
+    """The directory of the user's ca.pem, cert.pem and key.pem."""
+    return Path(os.environ.get("FLOTA_CERT_PATH") or Path.home() / ".config/flota/user")
+
+
+def address_of(host: str) -> str:
+    """unix:///path, or tcp://host:port. Raises InvalidInput for other addresses."""
+    if host.startswith(_REMOTE):
+        name, colon, port = host.removeprefix(_REMOTE).rpartition(":")
+        return host if colon and port.isdigit() and name else f"{host}:{_PORT}"
+    return f"unix://{socket_path(host)}"
+
+
+def socket_path(host: str) -> str:
+    """The path within unix:///path. Raises InvalidInput for other addresses."""
+    if host.startswith("/"):
+        return host
+    if host.startswith("unix://") and host.removeprefix("unix://").startswith("/"):
+        return host.removeprefix("unix://")
+    raise InvalidInput(
+        f"invalid host {host!r}: unix:///path of a daemon's socket or tcp://manager is needed (-H, FLOTA_HOST)"
+    )
+
+
+def unreachable(host: str) -> ClientError | None:
+    """An error that says which socket does not answer, why, and what to do. None when a process listens there."""
+    import socket
+
+    path = socket_path(host)
+    why = ""
+    if not os.path.exists(path):
+        why = "there is no such socket"
+    else:
+        probe = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        probe.settimeout(1)
+        try:
+            probe.connect(path)
+        except PermissionError:
+            why = "permission denied (the socket is root's)"
+        except ConnectionRefusedError:
+            why = "nothing listens on it"
+        except OSError as error:
+            why = str(error.strerror or error)
+        finally:
+            probe.close()
+    if not why:
+        return None
+    return Unavailable(
+        f"Cannot connect to the flota daemon at unix://{path}: {why}. Is it running? "
+        "(start it: systemctl start flota, or flota daemon; another one: -H or FLOTA_HOST)"
+    )
+
+
+def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
+    """The typed error for a failed call."""
+    import grpc
+
+    details = error.details() or error.code().name.lower().replace("_", " ")
+    if error.code() == grpc.StatusCode.UNAVAILABLE and _never_connected(details):
+        if host.startswith(_REMOTE):
+            return Unavailable(f"Cannot connect to {host}: is it a manager, and its port open? ({details})")
+        reason = unreachable(host)
+        if reason is not None:
+            return reason
+    if error.code() == grpc.StatusCode.UNIMPLEMENTED and details.startswith("Method not found"):
+        details = "this daemon does not know the request: it is older than this command"
+    return _ERRORS.get(error.code().name, ClientError)(f"Error response from daemon: {details}")
+
+
+def _never_connected(details: str) -> bool:
+    return "failed to connect to" in details or "errno:" in details.lower() or "Socket closed" in details

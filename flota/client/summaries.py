@@ -1,0 +1,87 @@
+"""Names, modes, ports and usage of services and tasks as the command line and the dashboard show them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from flota.specs.defaults import mode_of
+from flota.specs.docker_api.values import word
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.tasks_pb2 import TaskStats
+from flota.v1.types_pb2 import PortConfig
+
+
+def display_name(task: Task, no_resolve: bool = False) -> str:
+    """web.3, or web.NODE-ID for tasks of global services; with `no_resolve` the service's id in front."""
+    service = task.service_id if no_resolve else task.service_annotations.name or task.service_id
+    return f"{service}.{task.slot or task.node_id}"
+
+
+def address_text(port: PortConfig) -> str:
+    """The node address on which a port is published; * for all."""
+    address = port.host_address or port.interface
+    return f"[{address}]" if ":" in address else address or "*"
+
+
+def protocol_word(port: PortConfig) -> str:
+    """tcp, udp or sctp"""
+    return word(PortConfig.Protocol.Name(port.protocol), "PROTOCOL_")
+
+
+def mode_words(service: Service) -> str:
+    """replicated, global, replicated job or global job; unknown for a mode from a newer release"""
+    return mode_of(service.spec).replace("_", " ")
+
+
+@dataclass
+class _Range:
+    """Consecutive published ports, to consecutive targets or all to one."""
+
+    protocol: str
+    at: str
+    published: tuple[int, int]
+    target: tuple[int, int]
+
+    def takes(self, port: PortConfig) -> bool:
+        """Extend the range by `port` if it is the next one."""
+        if (protocol_word(port), address_text(port)) != (self.protocol, self.at):
+            return False
+        if port.published_port != self.published[1] + 1:
+            return False
+        same = port.target_port == self.target[0] == self.target[1]
+        following = port.target_port == self.target[1] + 1
+        alone = self.published[0] == self.published[1]
+        # A range has either consecutive targets or a single one.
+        if not (same or (following and (alone or self.target[0] != self.target[1]))):
+            return False
+        self.published = self.published[0], port.published_port
+        self.target = self.target[0], port.target_port
+        return True
+
+    def __str__(self) -> str:
+        return f"{self.at}:{_span(*self.published)}->{_span(*self.target)}/{self.protocol}"
+
+
+def _span(first: int, last: int) -> str:
+    return f"{first}-{last}" if last > first else str(first)
+
+
+def ports_text(ports: Iterable[PortConfig]) -> str:
+    """*:8080->80/tcp, *:3000-3005->3000-3005/tcp: the ports published through the ingress mesh."""
+    ranges: list[_Range] = []
+    for port in sorted(ports, key=lambda port: (protocol_word(port), port.published_port)):
+        if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and not (ranges and ranges[-1].takes(port)):
+            published, target = port.published_port, port.target_port
+            ranges.append(_Range(protocol_word(port), address_text(port), (published, published), (target, target)))
+    return ", ".join(map(str, ranges))
+
+
+def cpu_percent(before: TaskStats | None, now: TaskStats) -> float:
+    """Percent of one processor between two samples; 0 without an earlier one."""
+    if before is None:
+        return 0.0
+    machine = now.cpu.machine - before.cpu.machine
+    if machine <= 0 or now.cpu.total < before.cpu.total:
+        return 0.0
+    return 100 * (now.cpu.total - before.cpu.total) / machine * now.cpu.processors

@@ -1,0 +1,32 @@
+"""What a node does when its certificate is not valid and the managers refuse to renew it."""
+
+import asyncio
+from collections.abc import Sequence
+from time import monotonic
+
+from flota.manager.ca.clocks import clock_at
+from flota.node import certificate
+from flota.node.certificate import OtherClock, is_good
+from flota.node.node import Node
+
+
+async def after_refusal(node: Node, managers: Sequence[str]) -> bool:
+    """After a failed renewal: find out why, or, on a manager, sign a certificate locally; returns whether it did."""
+    identity = node.identity
+    if identity is None or is_good(identity.certificate, certificate.now()):
+        return False
+    node.other_clock = await _ask(managers)
+    clock_is_wrong = node.other_clock is not None and is_good(identity.certificate, node.other_clock.now())
+    if clock_is_wrong or not node.is_manager or node.signing_error:
+        return False
+    await node.manager.stop()
+    try:
+        return await node.sign_locally()
+    finally:
+        await node.manager.ensure_running(node.manager_config)
+
+
+async def _ask(managers: Sequence[str]) -> OtherClock | None:
+    """The clock of a manager, if one tells it."""
+    said = await asyncio.gather(*(asyncio.to_thread(clock_at, address) for address in managers))
+    return next((OtherClock(a, time, monotonic()) for a, time in zip(managers, said, strict=True) if time), None)

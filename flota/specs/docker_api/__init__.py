@@ -1,0 +1,1 @@
+"""Stored objects in the JSON of Docker's API, for the gateway, `inspect` and the dashboard."""
