@@ -34,7 +34,7 @@ ROWS: dict[str, tuple[str, str, float | None]] = {
     "leader_task": ("leader killed → a new task runs", "s", 8),
     "manager_rss_idle": ("memory of the manager (dockerd; flota.manager), idle", "MiB", 1),
     "manager_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
-    "node_rss_idle": ("memory of all daemons of a manager's machine, shared pages once, idle", "MiB", 1.3),
+    "node_rss_idle": ("memory of all daemons of a manager's machine, shared pages once, idle", "MiB", 1),
     "node_rss_100": ("the same, 100 tasks in the cluster", "MiB", 1),
     "idle_processor": ("processor time of all daemons of the leader's machine, idle", "%", None),
 }

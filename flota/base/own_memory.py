@@ -8,7 +8,6 @@ import gc
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 _PR_SET_DUMPABLE = 4
 # mallopt(3), malloc.h
@@ -17,11 +16,6 @@ _M_TRIM_THRESHOLD, _M_ARENA_MAX = -1, -8
 # what is free at the end of the heap goes back to the kernel, also after large blocks were in use (an image that is
 # unpacked would cost 5 MiB for good).
 ARENAS, TRIM_THRESHOLD = 2, 128 << 10
-# Sizes of chunks are multiples of this; bytes of the largest gap that is filled, and of all of them at most.
-_CHUNK, _LARGEST_GAP, _MOST_FILLED = 16, 4096, 4 << 20
-# Python's own allocator (Objects/obmalloc.c): the largest block, the size of a pool, which has blocks of one size, and
-# where the first of them is.
-_LARGEST_BLOCK, _POOL, _FIRST_BLOCK = 512, 16384, 48
 
 
 def disable_core_dumps() -> None:
@@ -47,40 +41,6 @@ def shorten_garbage_collection() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 5, 1000)
-
-
-def fill_gaps() -> None:
-    """Allocate what is free between other memory, for good: chunks on the heap, and blocks in Python's pools.
-
-    A process that is forked now puts what it allocates behind everything that is there. In the gaps, a few bytes here
-    and there, each would need its own copy of a page that it shares so far: 1 MiB a process, measured, for gaps of
-    0.2 MiB on the heap, and 0.7 MiB for those in pools.
-    """
-    _fill_pools(ctypes.pythonapi.PyObject_Malloc)
-    library = ctypes.CDLL(None)
-    # Other C libraries fill their heap in another order.
-    if hasattr(library, "mallopt"):
-        _fill_heap(library.malloc)
-
-
-def _fill_heap(malloc: Any) -> None:
-    malloc.restype, malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
-    end, left = malloc(_LARGEST_GAP), _MOST_FILLED
-    for size in range(_LARGEST_GAP, 0, -_CHUNK):
-        # What fits into no gap comes from the heap's end.
-        while left > 0 and (chunk := malloc(size)) < end:
-            left -= size
-        end = chunk
-
-
-def _fill_pools(malloc: Any) -> None:
-    malloc.restype, malloc.argtypes = ctypes.c_void_p, [ctypes.c_size_t]
-    left = _MOST_FILLED
-    for size in range(_CHUNK, _LARGEST_BLOCK + 1, _CHUNK):
-        last, block = 0, malloc(size)
-        # A new pool, which there is only when all others are full, gives its first two blocks one after the other.
-        while left > 0 and (last % _POOL != _FIRST_BLOCK or block != last + size):
-            last, block, left = block, malloc(size), left - size
 
 
 def set_command_line(words: Sequence[str]) -> None:

@@ -278,7 +278,7 @@ def _names(pem: bytes) -> list[str]:
     """Names a certificate is for; none if it cannot be read."""
     try:
         return dns_names(pem)
-    except (ValueError, StopIteration):
+    except ValueError:
         return []
 
 

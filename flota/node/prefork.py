@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from flota.base.own_memory import fill_gaps, limit_heap, set_command_line
+from flota.base.own_memory import limit_heap, set_command_line
 from flota.base.stored import release
 from flota.node.process import ENVIRONMENT, LONGEST_LINE, Process, execute, program
 from flota.rpc.auth.tokens import DIGEST_LENGTH, SECRET_LENGTH, JoinToken, joiner_certificate
@@ -49,7 +49,6 @@ def load(modules: Iterable[str] = ()) -> None:
     gc.freeze()
     # Names that this cache of methods drops have their references counted.
     sys._clear_type_cache()
-    fill_gaps()
 
 
 def _main_of(module: str) -> str:

@@ -3,8 +3,7 @@
 The library keeps the generation of the ruleset it reads in a static variable. Two threads in two namespaces take each
 other's generation for a change of the ruleset and read it again and again: with eight threads a load of some
 milliseconds takes seconds. The dynamic loader treats a copy of the file in memory as another library, with separate
-variables, and little else (shared_code.py). Does not interpret the commands. Blocking: call it on a thread that is in
-the namespace in question.
+variables. Does not interpret the commands. Blocking: call it on a thread that is in the namespace in question.
 """
 
 import ctypes
@@ -17,7 +16,6 @@ from pathlib import Path
 
 from flota.base.small_files import write_all
 from flota.overlay.errors import KernelRefused
-from flota.overlay.kernel import shared_code
 from flota.overlay.kernel.nf_tables import MOST_CLOSING, closer
 
 _NAME = "libnftables.so.1"
@@ -56,11 +54,8 @@ def _file() -> Path:
 def _copy() -> ctypes.CDLL:
     descriptor = os.memfd_create(_NAME)
     try:
-        with _file().open("rb") as original:
-            content = original.read()
-            write_all(descriptor, content)
-            library = ctypes.CDLL(f"/proc/self/fd/{descriptor}")
-            shared_code.share(content, original.fileno(), descriptor, _place(library).base)
+        write_all(descriptor, _file().read_bytes())
+        library = ctypes.CDLL(f"/proc/self/fd/{descriptor}")
     except BaseException:
         os.close(descriptor)
         raise

@@ -19,7 +19,8 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from flota.overlay.wireguard import x25519
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
 from flota.v1.types_pb2 import TunnelKey
 
 # Seconds that a key is used before another takes its place, and between the steps of that.
@@ -49,7 +50,7 @@ class OwnKey:
     @property
     def public(self) -> bytes:
         """The public key."""
-        return x25519.public_of(self.private)
+        return X25519PrivateKey.from_private_bytes(self.private).public_key().public_bytes_raw()
 
     @property
     def port(self) -> int:
@@ -114,7 +115,7 @@ class OwnKeys:
 
 
 def _new_key(generation: int, now: float) -> OwnKey:
-    return OwnKey(generation, x25519.new_private(), now)
+    return OwnKey(generation, X25519PrivateKey.generate().private_bytes_raw(), now)
 
 
 def tunnel_address(vtep: str, generation: int) -> str:

@@ -1,60 +1,53 @@
-"""Reads the subject and public key of our own certificates without a cryptographic library.
+"""Reads the subject, public key and host names of certificates in PEM.
 
-A process that only presents its certificate need not load one (9 MiB, measured). Nothing is verified here: it is
-for files that this machine keeps, never for what a peer sends (callers.py). The structure is RFC 5280, section 4.1, in
-the encoding of X.690 (DER).
+Nothing is verified here: it is for files that this machine keeps, never for what a peer sends (callers.py).
+`cryptography` is imported on first use, since most commands need none of it.
 """
 
-import ssl
-from collections.abc import Iterator
+from __future__ import annotations
+
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from flota.v1.objects_pb2 import TlsInfo
 
-COMMON_NAME = bytes.fromhex("550403")
-ORGANIZATION = bytes.fromhex("55040a")
-ORGANIZATIONAL_UNIT = bytes.fromhex("55040b")
-_ALTERNATIVE_NAMES = bytes.fromhex("551d11")
-_EXTENSIONS, _DNS_NAME = 0xA3, 0x82
+if TYPE_CHECKING:
+    from cryptography import x509
 
-_END = "-----END CERTIFICATE-----"
-_EXPLICIT_VERSION = 0xA0
-_LONG_LENGTH = 0x80
-# serialNumber, signature, issuer, validity, subject, subjectPublicKeyInfo.
-_SUBJECT, _PUBLIC_KEY, _FIELDS = 4, 5, 6
+# Object identifiers (RFC 5280, appendix A.1).
+COMMON_NAME = "2.5.4.3"
+ORGANIZATION = "2.5.4.10"
+ORGANIZATIONAL_UNIT = "2.5.4.11"
+
+_END = b"-----END CERTIFICATE-----"
 
 
 @dataclass(frozen=True)
 class CertificateFacts:
-    """`subject_der` and `public_key_der` (SubjectPublicKeyInfo) are as they stand in the certificate."""
+    """`subject` has the first value of each attribute; `public_key_der` is the SubjectPublicKeyInfo."""
 
-    subject: dict[bytes, str]
+    subject: dict[str, str]
     subject_der: bytes
     public_key_der: bytes
 
 
-@dataclass(frozen=True)
-class _Element:
-    tag: int
-    content: bytes
-    whole: bytes
-
-
 def read(pem: bytes) -> CertificateFacts:
-    """Of the first certificate in `pem`. Raises ValueError."""
-    first, end, _ = pem.decode("ascii", errors="replace").partition(_END)
-    (certificate,) = _elements(ssl.PEM_cert_to_DER_cert(f"{first}{end}"))
-    signed = next(_elements(certificate.content), None)
-    fields = [one for one in _elements(signed.content if signed else b"") if one.tag != _EXPLICIT_VERSION]
-    if len(fields) < _FIELDS:
-        raise ValueError("this is no X.509 certificate")
-    subject, public_key = fields[_SUBJECT], fields[_PUBLIC_KEY]
-    return CertificateFacts(_attributes(subject.content), subject.whole, public_key.whole)
+    """The facts of the first certificate in `pem`. Raises ValueError."""
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+    certificate = _first(pem)
+    try:
+        key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    except UnsupportedAlgorithm as error:
+        raise ValueError(str(error)) from None
+    subject = {each.oid.dotted_string: str(each.value) for each in reversed(list(certificate.subject))}
+    return CertificateFacts(subject, certificate.subject.public_bytes(), key)
 
 
 def read_issuer(chain_pem: bytes) -> CertificateFacts:
-    """Of the second certificate in `chain_pem`, which has signed the first. Raises ValueError."""
-    return read(chain_pem.partition(_END.encode())[2].lstrip())
+    """The facts of the second certificate in `chain_pem`, which has signed the first. Raises ValueError."""
+    return read(chain_pem.partition(_END)[2])
 
 
 def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
@@ -64,45 +57,22 @@ def is_issuer(root_pem: bytes, told: TlsInfo) -> bool:
 
 
 def dns_names(pem: bytes) -> list[str]:
-    """The names that the first certificate in `pem` is for (RFC 5280, 4.2.1.6). Raises ValueError."""
-    begin = pem.find(b"-----BEGIN CERTIFICATE-----")
-    first, end, _ = pem[max(begin, 0) :].decode("ascii", errors="replace").partition(_END)
-    (certificate,) = _elements(ssl.PEM_cert_to_DER_cert(f"{first}{end}"))
-    signed = next(_elements(certificate.content))
-    found: list[str] = []
-    for field in _elements(signed.content):
-        if field.tag != _EXTENSIONS:
-            continue
-        for extension in _elements(next(_elements(field.content)).content):
-            kind, *_, value = _elements(extension.content)
-            if kind.content == _ALTERNATIVE_NAMES:
-                names = next(_elements(value.content))
-                found += [one.content.decode() for one in _elements(names.content) if one.tag == _DNS_NAME]
-    return found
+    """The host names that the first certificate in `pem` is for. Raises ValueError."""
+    from cryptography import x509
+
+    try:
+        names = _first(pem).extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except x509.ExtensionNotFound:
+        return []
+    except (x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+        raise ValueError(str(error)) from None
+    return names.value.get_values_for_type(x509.DNSName)
 
 
-def _attributes(name: bytes) -> dict[bytes, str]:
-    """The first value of each kind."""
-    found: dict[bytes, str] = {}
-    for relative_name in _elements(name):
-        for attribute in _elements(relative_name.content):
-            kind, value = _elements(attribute.content)
-            found.setdefault(kind.content, value.content.decode())
-    return found
+def _first(pem: bytes) -> x509.Certificate:
+    from cryptography import x509
 
-
-def _elements(data: bytes) -> Iterator[_Element]:
-    """The elements that stand one after the other. Raises ValueError when one is cut off."""
-    at = 0
-    while at < len(data):
-        begin = at
-        tag, length = data[at], data[at + 1] if at + 1 < len(data) else -1
-        at += 2
-        if length & _LONG_LENGTH and length > 0:
-            octets = length & ~_LONG_LENGTH
-            length = int.from_bytes(data[at : at + octets])
-            at += octets
-        at += length
-        if length < 0 or at > len(data):
-            raise ValueError("a certificate is cut off")
-        yield _Element(tag, data[at - length : at], data[begin:at])
+    try:
+        return x509.load_pem_x509_certificate(pem.partition(_END)[0] + _END)
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from None

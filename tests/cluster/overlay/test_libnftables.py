@@ -85,18 +85,3 @@ def test_those_who_close_sockets_do_not_keep_a_namespace(tmp_path: Path, monkeyp
 def test_refused_commands_are_told_in_its_words() -> None:
     with pytest.raises(KernelRefused, match="syntax error"):
         libnftables.load("add nonsense")
-
-
-def test_a_copy_needs_memory_only_for_its_variables() -> None:
-    def kept() -> dict[int, int]:
-        """Bytes of each copy's file in memory."""
-        found = (path.stat() for path in Path("/proc/self/fd").iterdir() if "memfd:libnft" in os.path.realpath(path))
-        return {file.st_ino: file.st_blocks * 512 for file in found}
-
-    before = kept()
-    library = libnftables._copy()
-    (size,) = (size for inode, size in kept().items() if inode not in before)
-    assert 0 < size < libnftables._file().stat().st_size / 5
-    context = library.nft_ctx_new(0)
-    assert context
-    library.nft_ctx_free(context)

@@ -1,4 +1,4 @@
-"""What is read of a certificate without a library is what the library reads."""
+"""Subject and key of certificates and chains; damaged ones are a ValueError."""
 
 import datetime
 
@@ -29,7 +29,7 @@ def certificate(names: list[x509.NameAttribute]) -> x509.Certificate:
 
 @settings(max_examples=30)
 @given(WORDS, WORDS, WORDS)
-def test_subject_and_public_key_are_those_the_library_reads(node: str, cluster: str, unit: str) -> None:
+def test_subject_and_public_key_are_read(node: str, cluster: str, unit: str) -> None:
     made = certificate(
         [
             x509.NameAttribute(NameOID.COMMON_NAME, node),
