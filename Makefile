@@ -1,4 +1,4 @@
-# flota. `make demo` shows it, `make test` checks it; each does all of its own set-up first.
+# flota. `make demo` shows it, `make check` and `make test` check it; each does its own set-up first.
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
@@ -7,31 +7,44 @@ PROTOS := $(wildcard proto/flota/v1/*.proto)
 JOBS ?= 2
 SEEDS ?= 2000
 
-.PHONY: help setup packaging demo test lint types bench soak fmt proto docs deb repository deb-test vm-test machine-test man screenshots clean
+.PHONY: help python runtime setup packaging demo check test lint types bench soak fmt proto docs deb repository deb-test vm-test machine-test man screenshots clean
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
-setup: ## Debian packages, uv, virtual environment (all other targets do this first)
-	@tools/setup/install.sh
+python: ## the virtual environment, without root
+	@tools/setup/environment.sh
+
+runtime:
+	@[ "$$(id -u)" = 0 ] || { echo "needs root, for containers and Debian packages (make check does not)" >&2; exit 1; }
+	@tools/setup/packages.sh flota/cli/machine/debian-packages.txt tools/setup/debian-packages-python.txt
+
+setup: runtime ## everything: Debian packages, the tools that tests drive, the virtual environment
+	@tools/setup/packages.sh tools/setup/debian-packages-build.txt
+	@tools/setup/test-tools.sh
+	@tools/setup/environment.sh
 
 packaging:
-	@tools/setup/packages.sh tools/setup/debian-packages-build.txt
+	@tools/setup/packages.sh tools/setup/debian-packages-python.txt tools/setup/debian-packages-build.txt
 	@tools/setup/uv.sh
 
-demo: setup ## a swarm of five on this machine: deploy, scale, update, lose a worker (KEEP=1 leaves it running)
+demo: runtime ## a swarm of five on this machine: deploy, scale, update, lose a worker (KEEP=1 leaves it running)
+	@tools/setup/packages.sh tools/demo/debian-packages.txt
+	@tools/setup/environment.sh --runtime
 	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
 
-# Clusters in real time share this machine's two cores with the tests beside them: what failed is run once more with
-# the machine to itself, and fails if it fails again. The first failure stays in the output: it is a defect to look at.
+check: lint types ## ruff, mypy, unit tests and simulations, without root or Debian packages
+	@$(PYTHON) -m pytest -n $(JOBS) --dist loadgroup -m "not soak" tests/unit tests/simulation
+
+# A failed cluster test is run once more, alone, and named at the end (tests/again.py).
 test: setup ## every test but the long soaks
 	@$(PYTHON) -m pytest --cache-clear -n $(JOBS) --dist loadgroup -m "not soak" $(TESTS) || { [ $$? = 1 ] && $(PYTHON) -m tests.again; }
 
-lint: setup ## ruff
+lint: python ## ruff
 	@.venv/bin/ruff check .
 	@.venv/bin/ruff format --check .
 
-types: setup ## mypy --strict
+types: python ## mypy --strict
 	@.venv/bin/mypy -p flota
 	@.venv/bin/mypy -p bench -p tools.demo
 
@@ -56,24 +69,24 @@ vm-test: setup ## the package on machines with a systemd of their own: a swarm, 
 machine-test: setup ## beside Docker, ufw and nftables; what needs a kernel of its own (QEMU, slow without KVM); STORY=neighbours: one alone
 	@nice -n 5 vagrant/machine-test $(STORY) --transcript build/machine-test.txt
 
-fmt: setup ## format and fix what ruff can fix
+fmt: python ## format and fix what ruff can fix
 	@.venv/bin/ruff check --fix --quiet . ; .venv/bin/ruff format --quiet .
 
-proto: setup ## regenerate the messages of all .proto files
+proto: python ## regenerate the messages of all .proto files
 	@$(PYTHON) -m grpc_tools.protoc -I proto --python_out=proto --grpc_python_out=proto \
 	  --plugin=protoc-gen-mypy=.venv/bin/protoc-gen-mypy --plugin=protoc-gen-mypy_grpc=.venv/bin/protoc-gen-mypy_grpc \
 	  --mypy_out=quiet:proto --mypy_grpc_out=quiet:proto $(PROTOS)
 	@$(PYTHON) -m grpc_tools.protoc -I . --python_out=. --plugin=protoc-gen-mypy=.venv/bin/protoc-gen-mypy \
 	  --mypy_out=quiet:. flota/gateway/buildkit/messages.proto
 
-docs: setup ## the reference pages that are made from the code
+docs: python ## the reference pages that are made from the code
 	@$(PYTHON) -m flota.cli.reference docs/reference/commands.md
 	@$(PYTHON) -m flota.node.metrics_page docs/reference/metrics.md
 
 screenshots: setup ## the pictures of docs/dashboard.md, from a lab and a browser
 	@$(PYTHON) -m tests.cluster.dashboard.screenshots docs/images
 
-man: setup ## manual pages of all commands, in build/man (read one: man -M build/man flota-stack-deploy)
+man: python ## manual pages of all commands, in build/man (read one: man -M build/man flota-stack-deploy)
 	@$(PYTHON) -m flota.cli.manual build/man
 
 clean: ## forget virtual environment and caches

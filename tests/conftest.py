@@ -1,4 +1,6 @@
-"""Property tests are the same on every run of `make test`, and look for something new in every `make soak`.
+"""Hooks for all tests: what they need (needs.py), a list of those skipped, and profiles of property tests.
+
+Property tests are the same on every run of `make test`, and look for something new in every `make soak`.
 
 `FLOTA_SEEDS=5000 pytest -m soak` (what `make soak SEEDS=5000` does) tries that many examples of each,
 other ones each time.
@@ -7,6 +9,7 @@ other ones each time.
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests import needs
 from tests.examples import EXPLORED
 
 # Characters of a parameter in a test's id. pytest-xdist sends all ids between its processes, several times each.
@@ -38,3 +41,19 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if getattr(getattr(item, "obj", None), "is_hypothesis_test", False):
             item.add_marker("soak")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    needs.require(*(name for marker in item.iter_markers("needs") for name in marker.args))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Name every skipped test, by reason."""
+    by_reason: dict[str, list[str]] = {}
+    for report in terminalreporter.stats.get("skipped", []):
+        by_reason.setdefault(report.longrepr[2].removeprefix("Skipped: "), []).append(report.nodeid)
+    if by_reason:
+        terminalreporter.section("skipped")
+    for reason, tests in sorted(by_reason.items()):
+        terminalreporter.write_line("\n  ".join([reason, *sorted(tests)]))

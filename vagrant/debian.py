@@ -21,8 +21,8 @@ CACHE.mkdir(parents=True, exist_ok=True)
 BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget")
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
-# The released version from which machines are upgraded.
-RELEASED = "a050446"
+# The releases from which machines are upgraded: pip installed the first, the second came as a package.
+FIRST, SECOND = "a050446", "8374647"
 # Sources of flota's package.
 PACKED = ("pyproject.toml", "uv.lock", "LICENSE", "README.md", "tools/deb",
           "flota", "proto", "manager", "worker", "overlay", "stacks")  # fmt: skip
@@ -88,7 +88,7 @@ def need(programs: dict[str, str]) -> None:
 
 def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") -> Path:
     """A Debian machine's files with what flota needs and `more` packages, made once."""
-    wanted = sorted({*BASE, *packages("cli/machine/debian-packages.txt"), *more})
+    wanted = sorted({*BASE, *packages("flota/cli/machine/debian-packages.txt"), *more})
     files, stamp = CACHE / name, CACHE / f"{name}.packages"
     if not files.exists() or not stamp.exists() or stamp.read_text().split() != wanted:
         shutil.rmtree(files, ignore_errors=True)
@@ -121,7 +121,8 @@ def wheel(folder: Path) -> Path:
     with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
         # From a copy: a build leaves files in its tree.
         source = Path(scratch) / "source"
-        shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(".*", "build", "__pycache__", "tests", "docs"))
+        unpacked = shutil.ignore_patterns(".*", "build", "__pycache__", "tests", "docs")
+        shutil.copytree(ROOT, source, symlinks=True, ignore=unpacked)
         run(str(ROOT / ".cache/uv/bin/uv"), "build", "--quiet", "--wheel", "--out-dir", str(folder), str(source))
     return folder
 
@@ -148,12 +149,12 @@ def wheels() -> Path:
 
 
 def released() -> tuple[Path, Path]:
-    """The released version: its sources, and wheels of it and its dependencies."""
-    uv, folder = ROOT / ".cache/uv/bin/uv", CACHE / f"released-{RELEASED}"
+    """The first release: its sources, and wheels of it and its dependencies."""
+    uv, folder = ROOT / ".cache/uv/bin/uv", CACHE / f"released-{FIRST}"
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             (Path(scratch) / "source").mkdir()
-            run("sh", "-c", f"git -C '{ROOT}' archive {RELEASED} | tar -C '{scratch}/source' -xf -")
+            run("sh", "-c", f"git -C '{ROOT}' archive {FIRST} | tar -C '{scratch}/source' -xf -")
             needed(Path(scratch, "source"), Path(scratch, "wheels"))
             # From a copy: a build leaves files in its tree.
             shutil.copytree(f"{scratch}/source", f"{scratch}/built")
@@ -161,3 +162,17 @@ def released() -> tuple[Path, Path]:
             shutil.rmtree(f"{scratch}/built")
             shutil.copytree(scratch, folder)
     return folder / "source", folder / "wheels"
+
+
+def released_package() -> Path:
+    """The second release's package, made once by that release's own script."""
+    folder = CACHE / f"released-{SECOND}"
+    if not folder.exists():
+        with tempfile.TemporaryDirectory(dir=CACHE) as source:
+            run("sh", "-c", f"git -C '{ROOT}' archive {SECOND} | tar -C '{source}' -xf -")
+            Path(source, ".cache").mkdir()
+            Path(source, ".cache/uv").symlink_to(ROOT / ".cache/uv")
+            run(f"{source}/deb/build")
+            Path(source, "build").rename(folder)
+    [made] = folder.glob("*.deb")
+    return made

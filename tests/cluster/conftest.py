@@ -14,6 +14,7 @@ from flota.lab import Lab
 from tests.cluster import evidence
 from tests.cluster.labs import lab_up
 from tests.cluster.swarm import Swarm
+from tests.needs import require
 
 # What is told of one failure is enough; a broken machine has many.
 _MOST_SHOWN = 20
@@ -22,6 +23,7 @@ _shown = 0
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
+    require("root")
     evidence.begin()
 
 

@@ -1,4 +1,4 @@
-"""Machines with what the release a050446 left on their disks, and that release itself, from the history."""
+"""Machines with what a release left on their disks, and that release itself, from the history."""
 
 import io
 import subprocess
@@ -7,37 +7,55 @@ import sysconfig
 import tarfile
 import venv
 from pathlib import Path
-
-import pytest
+from typing import NamedTuple
 
 from flota.lab import Lab, busybox
+from tests.needs import lacking
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
-COMMIT = "a050446"
-# Nodes remember their addresses. By lab: managers, workers, subnet.
-LABS = {"rel": (3, 1, "198.19.200.0/24"), "locked": (1, 0, "198.19.201.0/24")}
+FIRST, SECOND = "a050446", "8374647"
+# With the extended attributes that overlayfs has made, and everybody's numbers.
+KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
+# The program in the layers of images and in the build cache. It is empty in the archives.
+BUSYBOX = "flota/**/bin/busybox"
+
+
+class Stored(NamedTuple):
+    """A lab's disks. Nodes remember their addresses, hence the subnet."""
+
+    release: str
+    managers: int
+    workers: int
+    subnet: str
+
+
+LABS = {
+    "rel": Stored(FIRST, 3, 1, "198.19.200.0/24"),
+    "locked": Stored(FIRST, 1, 0, "198.19.201.0/24"),
+    "rel2": Stored(SECOND, 3, 1, "198.19.202.0/24"),
+}
 
 
 def boot(name: str) -> Lab:
-    """The lab `rel` or `locked`, with today's flota."""
-    managers, workers, subnet = LABS[name]
+    """One of LABS, with today's flota."""
+    commit, managers, workers, subnet = LABS[name]
 
     def furnish(disks: Path) -> None:
-        keeping = ["--xattrs", "--xattrs-include=*", "--numeric-owner", "--strip-components=1"]
-        subprocess.run(["tar", "-C", disks, *keeping, "-xpJf", HERE / "disks.tar.xz", name], check=True)
+        archive = HERE / commit / "disks.tar.xz"
+        subprocess.run(["tar", "-C", disks, *KEEPING, "--strip-components=1", "-xpJf", archive, name], check=True)
         program = busybox.executable().read_bytes()
-        for file in disks.glob("*/flota/images/layers/*/bin/busybox"):
+        for file in disks.glob(f"*/{BUSYBOX}"):
             file.write_bytes(program)
 
     return Lab.up(name, managers, workers, subnet=subnet, furnish=furnish)
 
 
-def release(directory: Path) -> Path:
-    """A virtual environment with the release in it, and with today's libraries. Skips where the history is cut off."""
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=False)
+def release(directory: Path, commit: str = FIRST) -> Path:
+    """A virtual environment with a release from the history, and with today's libraries."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"commit {COMMIT} is not in this clone: {archive.stderr.decode().strip()}")
+        lacking(f"commit {commit} in this clone ({archive.stderr.decode().strip()})")
     source, environment = directory / "source", directory / "environment"
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = lambda member, _: member

@@ -1,7 +1,7 @@
-"""Makes disks.tar.xz from what the release's nodes had on their disks: python -m tests.released.making FOLDER
+"""Packs a release's disks for these tests: python -m tests.released.making GIVEN.tar.xz MADE.tar.xz LAB…
 
-FOLDER has a050446.tar.xz, in which there is a tar of each node's disk. The program in the busybox image is left out:
-who boots these disks puts this machine's own in its place (disks.py).
+GIVEN has a tar of each node's disk: m1.tar, w1.tar, and locked-m1.tar for the lab `locked`. The program in the busybox
+image is left out: disks.py puts this machine's own in its place.
 """
 
 import subprocess
@@ -9,30 +9,27 @@ import sys
 import tempfile
 from pathlib import Path
 
-HERE = Path(__file__).parent
-# With the extended attributes that overlayfs has made, and everybody's numbers.
-KEEPING = ["--xattrs", "--xattrs-include=*", "--numeric-owner"]
-SETS = {"rel": {"m1": "m1", "m2": "m2", "m3": "m3", "w1": "w1"}, "locked": {"m1": "locked-m1"}}
+from tests.released.disks import BUSYBOX, KEEPING, LABS
 
 
-def main(folder: Path) -> None:
+def main(archive: Path, made: Path, labs: list[str]) -> None:
     """Unpack, take the program out, pack."""
     with tempfile.TemporaryDirectory() as scratch:
         given, disks = Path(scratch, "given"), Path(scratch, "disks")
         given.mkdir()
-        subprocess.run(["tar", "-C", given, "-xJf", folder / "a050446.tar.xz"], check=True)
-        for lab, nodes in SETS.items():
-            for node, archive in nodes.items():
+        subprocess.run(["tar", "-C", given, "-xJf", archive], check=True)
+        for lab in labs:
+            managers, workers = LABS[lab].managers, LABS[lab].workers
+            for node in [*(f"m{n + 1}" for n in range(managers)), *(f"w{n + 1}" for n in range(workers))]:
                 disk = disks / lab / node
                 disk.mkdir(parents=True)
-                subprocess.run(["tar", "-C", disk, *KEEPING, "-xpf", given / f"{archive}.tar"], check=True)
-                for program in disk.glob("flota/images/layers/*/bin/busybox"):
+                packed = given / (f"locked-{node}.tar" if lab == "locked" else f"{node}.tar")
+                subprocess.run(["tar", "-C", disk, *KEEPING, "-xpf", packed], check=True)
+                for program in disk.glob(BUSYBOX):
                     program.write_bytes(b"")
-        packed = ["--sort=name", *KEEPING, "-cJf", HERE / "disks.tar.xz", *SETS]
-        subprocess.run(["tar", "-C", disks, *packed], check=True, env={"XZ_OPT": "-9e", "PATH": "/usr/bin:/bin"})
-    for name in ("swarm.backup", "locked.backup", "locked.unlock-key"):
-        (HERE / name).write_bytes((folder / name).read_bytes())
+        command = ["tar", "-C", str(disks), "--sort=name", *KEEPING, "-cJf", str(made.absolute()), *labs]
+        subprocess.run(command, check=True, env={"XZ_OPT": "-9e", "PATH": "/usr/bin:/bin"})
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:])

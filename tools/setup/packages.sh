@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # Install the Debian packages of some lists, if any are missing. Needs root then.
-#   tools/setup/packages.sh FILE…
+#   tools/setup/packages.sh [--optional] FILE…     --optional: leave out those that cannot be had
 set -euo pipefail
 fail() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 command -v apt-get >/dev/null || fail "needs Debian (apt-get was not found)"
+
+optional=""
+[ "$1" != --optional ] || { optional=yes; shift; }
 
 missing=()
 while read -r package; do
@@ -14,6 +17,11 @@ done < <(grep -hv '^#' "$@")
 printf '\033[2m· installing Debian packages: %s\033[0m\n' "${missing[*]}"
 export DEBIAN_FRONTEND=noninteractive
 log=$(mktemp)
-{ apt-get update -q && apt-get install -qy --no-install-recommends "${missing[@]}"; } >"$log" 2>&1 \
-  || { tail -n 15 "$log" >&2; fail "apt-get could not install them (log: $log)"; }
+install() { apt-get install -qy --no-install-recommends "$@" >>"$log" 2>&1; }
+if ! { apt-get update -q >"$log" 2>&1 && install "${missing[@]}"; }; then
+  [ -n "$optional" ] || { tail -n 15 "$log" >&2; fail "apt-get could not install them (log: $log)"; }
+  for package in "${missing[@]}"; do
+    install "$package" || printf '\033[2m· %s cannot be had\033[0m\n' "$package"
+  done
+fi
 rm -f "$log"

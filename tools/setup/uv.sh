@@ -1,9 +1,19 @@
 #!/usr/bin/env bash
-# uv, which installs Python packages as uv.lock pins them, in .cache/uv. Needs python3-venv.
-#   tools/setup/uv.sh [PYTHON]
+# Put uv, which installs Python packages as uv.lock pins them, at .cache/uv/bin/uv. Needs no root.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 [ ! -x .cache/uv/bin/uv ] || exit 0
 printf '\033[2m· installing uv\033[0m\n'
-"${1:-python3}" -m venv .cache/uv
-.cache/uv/bin/python -m pip install --quiet --disable-pip-version-check uv
+rm -rf .cache/uv
+install=(install --quiet --disable-pip-version-check)
+for python in /usr/bin/python3 python3; do
+  if "$python" -c 'import ensurepip' 2>/dev/null; then
+    "$python" -m venv .cache/uv
+    exec .cache/uv/bin/python -m pip "${install[@]}" uv
+  elif "$python" -c 'import pip' 2>/dev/null; then
+    exec "$python" -m pip "${install[@]}" --target .cache/uv uv
+  fi
+done
+command -v uv >/dev/null || { echo "setup: needs uv, or a Python with pip or venv (Debian: python3-venv)" >&2; exit 1; }
+mkdir -p .cache/uv/bin
+ln -s "$(command -v uv)" .cache/uv/bin/uv

@@ -142,6 +142,7 @@ async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_wh
         await only.end()
 
 
+@pytest.mark.needs("mkfs.ext4")
 @pytest.mark.skipif(not Path("/dev/loop-control").exists(), reason="this machine has no loop devices")
 async def test_a_disk_that_turns_read_only_is_told_and_what_was_kept_is_found_again(
     tmp_path: Path, mount: Callable[..., None], make_daemons: list[Daemon]

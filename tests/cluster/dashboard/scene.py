@@ -13,6 +13,7 @@ from typing import Literal
 from playwright.sync_api import Browser, Page, sync_playwright
 
 from flota.lab import Lab
+from tests.needs import require
 
 SHOP = """name: shop
 services:
@@ -95,8 +96,8 @@ def dashboard(host: str) -> Iterator[str]:
 @contextmanager
 def chromium() -> Iterator[Browser]:
     """Debian's, without a window."""
+    require("chromium")
     path = shutil.which("chromium")
-    assert path is not None, "chromium is not installed: make setup"
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=_ARGUMENTS)
         try:

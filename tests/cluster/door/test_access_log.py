@@ -5,14 +5,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.cluster.door.test_front_door import HAPROXY, HOST, Visitor, asked, create, swarm
+from tests.cluster.door.test_front_door import HOST, Visitor, asked, create, swarm
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 __all__ = ["swarm"]
 pytestmark = [
     pytest.mark.timeout(300),
-    pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had"),
+    pytest.mark.needs("haproxy"),
 ]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.door.test_front_door import HAPROXY, Visitor, acme, asked, create, swarm
+from tests.cluster.door.test_front_door import Visitor, acme, asked, create, swarm
 from tests.cluster.mesh.test_published_ports import own_address
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
@@ -17,7 +17,7 @@ from tests.cluster.waiting import wait_until
 __all__ = ["acme", "swarm"]
 pytestmark = [
     pytest.mark.timeout(300),
-    pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had"),
+    pytest.mark.needs("haproxy"),
 ]
 
 

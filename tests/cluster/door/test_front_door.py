@@ -29,7 +29,7 @@ HERE = Path(__file__).parent
 HAPROXY, CADDY = HERE.parents[2] / ".cache/haproxy", HERE.parents[2] / ".cache/caddy/caddy"
 pytestmark = [
     pytest.mark.timeout(300),
-    pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had"),
+    pytest.mark.needs("haproxy"),
 ]
 HOST = "shop.example.com"
 RPC = "rpc.example.com"
@@ -146,6 +146,8 @@ def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm: Swarm
     # An update replaces all of them at once as soon as the new ones listen, and needs nothing of w1.
     quick = ("--update-monitor", "100ms", "--update-parallelism", "0", "--update-order", "start-first")
     health = ("--health-cmd", "wget -q -O /dev/null http://127.0.0.1:8080/", "--health-interval", "500ms")
+    # Without a start period three checks, 1.5 s, would decide over a server that a busy machine starts slowly.
+    health += ("--health-start-period", "60s")
     create(swarm, "shop", "--hostname", "v1", "--route", HOST, "--constraint", "node.hostname!=w1", *quick, *health)
     program = ("busybox:latest", f"{sys.prefix}/bin/python", "/srv/grpc_server.py", "8080")
     flags = ("--route", f"{RPC},protocol=h2c", "--update-monitor", "100ms")
@@ -216,7 +218,7 @@ def called(trusted: bytes, address: str) -> str:
     return ""
 
 
-@pytest.mark.skipif(not CADDY.exists(), reason="Debian's caddy could not be had")
+@pytest.mark.needs("caddy")
 def test_certificates_come_by_themselves(swarm: Swarm, acme: tuple[str, Path]) -> None:
     nodes, (server, root) = swarm.lab.nodes, acme
     # As people have it who came from Traefik: nothing in the file is about flota.

@@ -18,7 +18,7 @@ from tests.certificates import certificate_for
 from tests.cluster.door.test_front_door import HAPROXY
 from tests.cluster.door.test_rules import free_port
 
-pytestmark = pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had")
+pytestmark = pytest.mark.needs("haproxy")
 
 
 async def program(name: str) -> asyncio.Server:

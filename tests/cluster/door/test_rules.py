@@ -31,7 +31,7 @@ from flota.specs.syntax.routes import parse_route
 from tests.cluster.door.test_front_door import HAPROXY
 from tests.cluster.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had")
+pytestmark = pytest.mark.needs("haproxy")
 # The password is `secret`: openssl passwd -apr1, and -5.
 APR1 = "$apr1$ljxVEkOR$RrWmzdJXXES7EAJhSM77F."
 SHA256 = "$5$saltsalt$0IyaXrmV7.sGNS6tirgqHLqX/G.FBvgkYA.lpPdS5sA"

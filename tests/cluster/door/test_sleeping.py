@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.cluster.door.test_front_door import HAPROXY, HOST, Visitor, asked, create, swarm
+from tests.cluster.door.test_front_door import HOST, Visitor, asked, create, swarm
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
@@ -12,7 +12,7 @@ PROGRAM = ("busybox:latest", "busybox", "httpd", "-f", "-p", "8080", "-h", "/etc
 __all__ = ["swarm"]
 pytestmark = [
     pytest.mark.timeout(300),
-    pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had"),
+    pytest.mark.needs("haproxy"),
 ]
 
 

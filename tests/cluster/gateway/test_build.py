@@ -2,7 +2,6 @@
 
 import io
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -16,11 +15,12 @@ from docker.errors import APIError, BuildError
 from flota.lab import Lab
 from tests.cluster.gateway.course import DEBIAN, ROOT
 from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS, require
 
 pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.xdist_group("gateway"),
-    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (tools/setup/install.sh)"),
+    pytest.mark.needs("buildah"),
 ]
 BUILDX = ROOT / ".cache/buildx/bin"
 DOCKERFILE = """
@@ -60,8 +60,7 @@ def project(tmp_path: Path) -> Path:
 
 
 def test_docker_build_and_a_service_of_it(swarm: Lab, client: Any, project: Path) -> None:
-    if not DEBIAN.exists():
-        pytest.skip("Debian's docker client could not be fetched (tools/setup/install.sh)")
+    require("docker")
     node = swarm.nodes["m1"]
     environment = {"DOCKER_BUILDKIT": "0", "DOCKER_HOST": f"unix://{node.run_directory}/flota/docker.sock"}
     arguments = ("--build-arg", "WORD=care", "--build-arg", "BASE=busybox", "--label", "a=b")
@@ -77,10 +76,10 @@ def test_docker_build_and_a_service_of_it(swarm: Lab, client: Any, project: Path
     wait_until(lambda: b"".join(service.logs(stdout=True)) == b"built with care\nkept ", "the service greets")
 
 
-@pytest.mark.parametrize("program", [str(DEBIAN), shutil.which("docker")])
-def test_clients_without_buildx_take_the_classic_builder(swarm: Lab, project: Path, program: str) -> None:
-    if program is None or not Path(program).exists():
-        pytest.skip("there is no such client")
+@pytest.mark.parametrize("client_name", ["docker", "docker-newest"])
+def test_clients_without_buildx_take_the_classic_builder(swarm: Lab, project: Path, client_name: str) -> None:
+    require(client_name)
+    program = str(TOOLS[client_name])
     (project / "Dockerfile").write_text("FROM busybox\n")
     host = {"DOCKER_HOST": f"unix://{swarm.nodes['m1'].run_directory}/flota/docker.sock", "HOME": str(project)}
     environment = {key: value for key, value in os.environ.items() if key != "DOCKER_BUILDKIT"} | host
@@ -93,10 +92,7 @@ def test_clients_without_buildx_take_the_classic_builder(swarm: Lab, project: Pa
         assert (done.returncode, done.stdout.startswith("sha256:")) == (0, True), done.stderr
 
 
-@pytest.mark.skipif(
-    not (BUILDX / "docker-buildx").exists(),
-    reason="buildx could not be fetched: that needs micromamba (tools/setup/install.sh)",
-)
+@pytest.mark.needs("buildx")
 def test_clients_with_buildx_need_no_setting(swarm: Lab, client: Any, project: Path) -> None:
     """Docker's newest client, with the plugin that Docker's packages install."""
     plugins = project.parent / "config/cli-plugins"
@@ -155,7 +151,7 @@ secrets: {token: {file: ../token}}
     assert client.df()["BuilderSize"] == 0
 
 
-@pytest.mark.skipif(shutil.which("docker-compose") is None, reason="there is no docker-compose")
+@pytest.mark.needs("compose-1")
 def test_docker_compose_build(swarm: Lab, client: Any, project: Path) -> None:
     (project / "compose.yml").write_text(
         "services: {web: {image: 'composed:1', build: {context: ., target: made, args: {BASE: busybox, WORD: two}}}}"

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(600)
 together = pytest.mark.xdist_group("connect")
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_networks_are_changed_as_docker_changes_them(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Each answer is the one that Docker 20.10.24 gave."""
     lab = make_lab(managers=1, workers=1, swarm=False)

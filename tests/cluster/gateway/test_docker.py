@@ -1,7 +1,6 @@
 """Docker's own clients against real daemons and containers."""
 
 import re
-import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -18,11 +17,12 @@ from tests.cluster.gateway.course import DEBIAN, Machines, play
 from tests.cluster.gateway.questions import ask_about, ask_all, asked, portainer_snapshot, traefik_sees
 from tests.cluster.images.registry import Registry
 from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
 
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_a_course_of_docker_swarm_from_end_to_end(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Each answer is the one that Docker Swarm 20.10.24 gave."""
     lab = make_lab(managers=1, workers=1, swarm=False)
@@ -31,16 +31,12 @@ def test_a_course_of_docker_swarm_from_end_to_end(make_lab: Callable[..., Lab], 
         play(machines)
 
 
-NEWEST = shutil.which("docker")
-
-
 @pytest.mark.soak
-@pytest.mark.skipif(NEWEST is None, reason="no docker client on the path")
-def test_the_same_course_with_this_machines_client(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+@pytest.mark.needs("docker-newest")
+def test_the_same_course_with_the_newest_client(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Tried with 28.2 and 29.5."""
-    assert NEWEST is not None
     lab = make_lab(managers=1, workers=1, swarm=False)
-    machines = Machines(lab, Path(NEWEST), "flota/docker.sock", tmp_path)
+    machines = Machines(lab, Path(TOOLS["docker-newest"]), "flota/docker.sock", tmp_path)
     with machines.registry("m1", tmp_path / "registry"):
         play(machines)
 
@@ -305,7 +301,7 @@ def test_traefik_finds_a_services_labels_and_addresses(client: Any, swarm: Lab) 
 
 
 @together
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_what_shepherd_runs_is_understood(client: Any, swarm: Lab, tmp_path: Path) -> None:
     """Its script's commands, one by one; `docker manifest inspect` asks the registry by itself."""
     machines = Machines(swarm, DEBIAN, "flota/docker.sock", tmp_path)

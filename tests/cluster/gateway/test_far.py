@@ -18,9 +18,7 @@ SSHD = DEBIAN.parents[1] / "ssh/sshd"
 DOCKER_SOCKET = "/var/run/docker.sock"
 
 pytestmark = [
-    pytest.mark.skipif(
-        not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)"
-    ),
+    pytest.mark.needs("docker"),
 ]
 
 
@@ -74,7 +72,7 @@ def sshd(lab: Lab, scratch: Path) -> Iterator[Path]:
         process.communicate()
 
 
-@pytest.mark.skipif(not SSHD.exists(), reason="Debian's sshd could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("sshd", "ssh")
 def test_a_context_over_ssh(lab: Lab, tmp_path: Path) -> None:
     machines = Machines(lab, DEBIAN, "docker.sock", tmp_path)
     with sshd(lab, tmp_path / "ssh") as programs:

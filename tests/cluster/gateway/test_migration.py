@@ -1,7 +1,6 @@
 """From a real Docker swarm to flota: read, planned, made, and running."""
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable
@@ -10,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, LabNode
-from tests.cluster.gateway.course import DEBIAN, real_docker
+from tests.cluster.gateway.course import real_docker
 from tests.cluster.waiting import wait_until
 
 DB = (
@@ -36,7 +35,9 @@ def migrate(node: LabNode, source: str, *more: str) -> subprocess.CompletedProce
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
 
 
-@pytest.mark.skipif(shutil.which("dockerd") is None or not DEBIAN.exists(), reason="needs Debian's docker.io")
+# dockerd comes with `make bench`: the set-up for tests installs no second engine on the machine.
+@pytest.mark.soak
+@pytest.mark.needs("dockerd", "docker")
 @pytest.mark.timeout(600)
 def test_a_docker_swarm_is_taken_over(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     node = make_lab(managers=1, workers=0).nodes["m1"]

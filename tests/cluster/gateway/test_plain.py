@@ -24,14 +24,14 @@ from tests.cluster.waiting import wait_until
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_containers_answer_as_docker_s_do(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Each answer is the one that Docker 20.10.24 gave."""
     lab = make_lab(managers=1, workers=1, swarm=False)
     play(Machines(lab, DEBIAN, "flota/docker.sock", tmp_path), PLAIN)
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_what_else_is_done_to_containers(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Paused, updated, committed, exported, watched, inspected: each answer is the one that Docker 20.10.24 gave."""
     lab = make_lab(managers=1, workers=0)
@@ -40,7 +40,7 @@ def test_what_else_is_done_to_containers(make_lab: Callable[..., Lab], tmp_path:
     play(machines, ASKED)
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_lines_as_people_type_them(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Thirty habits of scripts and fingers: each answer is the one that Docker 20.10.24 gave."""
     lab = make_lab(managers=1, workers=0, swarm=False)

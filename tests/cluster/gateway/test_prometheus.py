@@ -33,7 +33,7 @@ scrape_configs:
 """
 
 
-@pytest.mark.skipif(not PROMETHEUS.exists(), reason="Debian's prometheus could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("prometheus")
 @pytest.mark.timeout(600)
 def test_prometheus_finds_a_swarm(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=1, workers=1)

@@ -14,11 +14,11 @@ from python_on_whales import DockerClient
 from tests.cluster.gateway.course import DEBIAN
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS, require
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.xdist_group("tools")]
 
 COMPOSE = shutil.which("docker-compose")
-DOCKER = shutil.which("docker")
 SHOP = """
 version: "2.4"
 services:
@@ -51,7 +51,7 @@ def host() -> Iterator[str]:
         yield f"unix://{lab.nodes['m1'].run_directory}/flota/docker.sock"
 
 
-@pytest.mark.skipif(COMPOSE is None, reason="Debian's docker-compose is not installed (tools/setup/install.sh)")
+@pytest.mark.needs("compose-1")
 def test_docker_compose_runs_an_application(host: str, tmp_path: Path) -> None:
     """Version 1, which speaks by docker-py 5."""
     file = tmp_path / "docker-compose.yml"
@@ -88,21 +88,13 @@ def test_docker_compose_runs_an_application(host: str, tmp_path: Path) -> None:
     assert compose("ps", "-q") == ""
 
 
-def _newest() -> list[str]:
-    """Compose as a plugin of docker, if this machine has it; or where the environment says."""
-    if own := os.environ.get("DOCKER_COMPOSE_2"):
-        return [own]
-    done = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False) if DOCKER else None
-    return ["docker", "compose"] if done is not None and done.returncode == 0 else []
-
-
-@pytest.mark.parametrize("program", [[COMPOSE] if COMPOSE else [], _newest()], ids=["1", "newest"])
+@pytest.mark.parametrize("compose_name", ["compose-1", "compose-newest"])
 def test_compose_takes_data_over_to_the_container_that_it_makes_anew(
-    host: str, tmp_path: Path, program: list[str]
+    host: str, tmp_path: Path, compose_name: str
 ) -> None:
     """In a volume that an image asks for and nobody gave a name."""
-    if not program:
-        pytest.skip("this Compose is not installed")
+    require(compose_name)
+    program = [str(TOOLS[compose_name])]
     client = docker.DockerClient(base_url=host)
     client.containers.create("busybox", ["true"], name="first").commit("keeping", changes=["VOLUME /data"])
     client.containers.get("first").remove()
@@ -144,7 +136,7 @@ def test_compose_takes_data_over_to_the_container_that_it_makes_anew(
     client.close()
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_python_on_whales_reads_all_that_it_asks_for(host: str, tmp_path: Path) -> None:
     """It checks every answer against models of its own."""
     whale = DockerClient(client_call=[str(DEBIAN)], host=host)

@@ -14,7 +14,7 @@ from tests.cluster.waiting import wait_until
 IDS = "containers:1000000:65536"
 
 
-@pytest.mark.skipif(not DEBIAN.exists(), reason="Debian's docker client could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("docker")
 def test_all_goes_on_with_other_users(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     ids = tmp_path / "ids"
     ids.write_text(f"{IDS}\n")

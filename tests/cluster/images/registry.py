@@ -16,6 +16,7 @@ from flota.lab import machine
 from tests.addresses import free_address
 from tests.cluster.images.authority import ISSUER, SERVICE, Authority
 from tests.cluster.waiting import wait_until
+from tests.needs import require
 from tests.unit.images.making import INDEX, MadeImage, sha256
 from tests.unit.images.signing import Signatures
 
@@ -42,6 +43,7 @@ class Registry:
         tls: Authority | None = None,
         tokens: tuple[Authority, str] | None = None,
     ) -> None:
+        require("docker-registry", "skopeo")
         directory.mkdir()
         self._directory = directory
         self._auth = auth

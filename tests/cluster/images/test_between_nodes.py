@@ -1,7 +1,6 @@
 """`docker build` on one node, a service on three: no registry, no `image load` elsewhere."""
 
 import os
-import shutil
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -11,10 +10,11 @@ import pytest
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
+from tests.needs import require
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (tools/setup/install.sh)"),
+    pytest.mark.needs("buildah"),
 ]
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "stacks/examples/microservices"
@@ -57,8 +57,7 @@ def test_the_example_is_built_on_one_node_and_runs_on_three(make_lab: Callable[.
 
 def docker(run_directory: Path, *words: str) -> str:
     """What docker's own client says."""
-    if not DEBIAN.exists():
-        pytest.skip("Debian's docker client could not be fetched (tools/setup/install.sh)")
+    require("docker")
     environment = {"DOCKER_BUILDKIT": "0", "DOCKER_HOST": f"unix://{run_directory}/flota/docker.sock"}
     done = subprocess.run(
         [DEBIAN, *words], env=os.environ | environment, capture_output=True, text=True, timeout=120, check=False

@@ -23,6 +23,9 @@ from flota.v1.types_pb2 import NODE_STATE_READY
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
+# Both depend on how much of the machine others leave them.
+pytestmark = pytest.mark.soak
+
 FLOTA = [sys.executable, "-m", "flota.cli"]
 LOG_SIZE = 1 << 20
 PROCESSES = 30

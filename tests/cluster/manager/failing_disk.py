@@ -16,6 +16,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from tests.needs import require
+
 _FIU = Path(__file__).parents[3] / ".cache" / "fiu"
 _FIU_LIBRARIES = [_FIU / name for name in ("libfiu.so.1.1", "fiu_run_preload.so", "fiu_posix_preload.so")]
 _BACKING = "24m"
@@ -42,6 +44,7 @@ class FailingDisk:
         self._holder.stdin.flush()
         self._holder.stdout.readline()
         self.prefix = ("nsenter", f"--mount=/proc/{self._holder.pid}/ns/mnt")
+        require("mkfs.ext4")
         try:
             self._run("mount", "-t", "tmpfs", "-o", f"size={_BACKING}", "failing-disk", str(self._backing))
             self._run("truncate", "-s", _IMAGE, f"{self._backing}/image")
@@ -94,11 +97,6 @@ class FailingSyncs:
             "LD_PRELOAD": " ".join(map(str, _FIU_LIBRARIES)),
             "FIU_CTRL_FIFO": str(self._control),
         }
-
-    @staticmethod
-    def can_be_had() -> bool:
-        """Whether the library is here."""
-        return all(path.exists() for path in _FIU_LIBRARIES)
 
     def fail(self, pid: int) -> None:
         """From now on fsync and fdatasync of that process fail."""

@@ -110,7 +110,7 @@ async def test_a_leader_whose_syncs_fail_steps_down_and_comes_back_with_everythi
         assert await names(manager) == acknowledged
 
 
-@pytest.mark.skipif(not FailingSyncs.can_be_had(), reason="Debian's libfiu could not be fetched")
+@pytest.mark.needs("libfiu")
 @pytest.mark.timeout(400)
 async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_back_when_it_is_well(
     tmp_path: Path,

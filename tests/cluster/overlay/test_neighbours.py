@@ -1,7 +1,6 @@
 """Networks beside what else a machine has: other firewalls, their reloads, a second network, strangers. Needs root."""
 
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -99,7 +98,7 @@ def filter_rules(node: Node, program: str) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", ["nft", "legacy"])
-@pytest.mark.skipif(shutil.which("iptables-nft") is None, reason="needs Debian's iptables")
+@pytest.mark.needs("iptables")
 def test_a_way_through_iptables(cluster: Neighbours, kind: str) -> None:
     """Docker and ufw drop forwarded packets: not what networks send and get, also after a reload."""
     program = f"iptables-{kind}"
@@ -221,7 +220,7 @@ def test_frames_from_strangers_are_dropped(cluster: Neighbours) -> None:
         hears.communicate()
 
 
-@pytest.mark.skipif(shutil.which("iptables-nft") is None, reason="needs Debian's iptables")
+@pytest.mark.needs("iptables")
 def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
     """Rules by hand are the administrator's: each obstacle has one line, and the command that mends it."""
     name = f"ovt{os.getpid()}-d"

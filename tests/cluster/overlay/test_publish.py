@@ -133,7 +133,7 @@ def test_sctp(cluster: Cluster) -> None:
     assert f"src={CLIENT} dst=10.90.0.11" in next(line for line in tracked.splitlines() if "sctp" in line)
 
 
-@pytest.mark.skipif(not USRSCTP.exists(), reason="Debian's libusrsctp2 could not be fetched")
+@pytest.mark.needs("libusrsctp")
 def test_sctp_associations(cluster: Cluster) -> None:
     """Whole ones, by programs that bring their own SCTP: begun, used and shut down, the client's address kept."""
     cluster.b.attach(WEBS[0])

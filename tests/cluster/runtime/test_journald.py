@@ -1,7 +1,6 @@
 """The log driver journald, with a real systemd-journald. Needs root and systemd."""
 
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import World
 from tests.cluster.waiting import wait_until
 from tests.cluster.worker.machine import eventually
+from tests.needs import require
 
 _JOURNALD = Path("/lib/systemd/systemd-journald")
 
@@ -22,8 +22,7 @@ _JOURNALD = Path("/lib/systemd/systemd-journald")
 @pytest.fixture
 def journal() -> Iterator[Path]:
     """The socket of a journald that is this test's alone: in a /run of its own."""
-    if not _JOURNALD.exists() or shutil.which("journalctl") is None:
-        pytest.skip("systemd-journald is not installed")
+    require("journald")
     mounts.mount("tmpfs", Path("/run"), "tmpfs")
     socket = Path("/run/systemd/journal/socket")
     process = None

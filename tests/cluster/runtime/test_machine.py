@@ -13,6 +13,7 @@ from flota.worker.runtime.machine import CGROUPS, RuntimeUnavailable
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import World, eventually
 from tests.cluster.worker.test_restart import programs_below
+from tests.needs import TOOLS, require
 
 
 async def test_hybrid_control_groups_are_one_clear_error(world: World) -> None:
@@ -84,12 +85,11 @@ async def test_forks_do_not_wait_for_moves_between_groups(world: World) -> None:
 
 
 async def test_runc_does_the_same(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    runc = shutil.which("runc")
-    if runc is None:
-        pytest.skip("runc is not installed")
+    require("runc")
     tools = world.directory / "tools"
     tools.mkdir()
-    for name in ("conmon", "catatonit", "cp", "runc"):
+    (tools / "runc").symlink_to(TOOLS["runc"])
+    for name in ("conmon", "catatonit", "cp"):
         (tools / name).symlink_to(shutil.which(name) or "/nothing")
     monkeypatch.setenv("PATH", str(tools))
     runtime = world.runtime()

@@ -16,6 +16,7 @@ from flota.worker.runtime.container import Exit, Phase
 from flota.worker.runtime.machine import CGROUPS
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import World, eventually
+from tests.needs import TOOLS, require
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -31,11 +32,11 @@ def _a_runtime_that_can(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """crun raises a limit for the device rules of v2, and not every root may do that; runc does without."""
     if "CAP_SYS_RESOURCE" in _held():
         return
-    if shutil.which("runc") is None:
-        pytest.skip("crun may not raise a limit here, and runc is not installed")
+    require("runc")
     tools = world.directory / "tools"
     tools.mkdir()
-    for name in ("conmon", "catatonit", "cp", "runc"):
+    (tools / "runc").symlink_to(TOOLS["runc"])
+    for name in ("conmon", "catatonit", "cp"):
         (tools / name).symlink_to(shutil.which(name) or "/nothing")
     monkeypatch.setenv("PATH", str(tools))
 

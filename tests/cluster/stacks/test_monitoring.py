@@ -40,7 +40,7 @@ COUNTS_DISKS = Path("/sys/fs/cgroup/cgroup.controllers").exists()
 SELDOM = {"prometheus_sd_refresh_failures_total", "flota_worker_log_collectors_away"}
 
 
-@pytest.mark.skipif(not PROMETHEUS.exists(), reason="Debian's prometheus could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("prometheus")
 @pytest.mark.timeout(600)
 def test_no_panel_stays_empty(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     m1 = make_lab(managers=1, workers=1).nodes["m1"]

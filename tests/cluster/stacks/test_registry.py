@@ -26,7 +26,7 @@ NAME = "localhost:5000/shop/box:1"
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.skipif(shutil.which("buildah") is None, reason="buildah is not installed (tools/setup/install.sh)"),
+    pytest.mark.needs("buildah", "docker-registry"),
 ]
 
 

@@ -250,7 +250,7 @@ async def test_its_metrics(cluster: Cluster) -> None:
     assert not any(ended.id in line for line in shown)
 
 
-@pytest.mark.skipif(not PROMTOOL.exists(), reason="Debian's promtool could not be fetched (tools/setup/install.sh)")
+@pytest.mark.needs("promtool")
 async def test_promtool_takes_its_metrics(cluster: Cluster) -> None:
     address = f"{cluster.machine.address}:9324"
     await cluster.boot(metrics_address=address)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar, cast
 import structlog
 from grpc import StatusCode
 
+from flota.base.stored import release
 from flota.manager.access.audit import Audit
 from flota.manager.access.users import Users
 from flota.manager.control.servicer import Control as RealControl
@@ -54,7 +55,7 @@ class Local(local_pb2_grpc.LocalServicer):
         self.requests: list[Any] = []
         self.refusal: FlotaError | None = None
         self.restored = b""
-        self.info = InfoResponse(version="0.1.0", state_directory="/var/lib/flota", runtime="crun")
+        self.info = InfoResponse(version=release(), state_directory="/var/lib/flota", runtime="crun")
 
     def _refuse(self, request: Any) -> None:
         self.requests.append(request)

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,8 +10,10 @@ from pathlib import Path
 import click
 import pytest
 
+from flota.base.stored import release
 from flota.cli.groups import Command, Group
 from flota.cli.main import COMMANDS, main, root
+from tests.needs import require
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -331,7 +332,7 @@ echo "${{COMPREPLY[@]}}"
 
 def test_main_is_the_entry_point() -> None:
     done = subprocess.run([sys.executable, "-m", "flota.cli", "--version"], capture_output=True, text=True, check=True)
-    assert done.stdout == "flota version 0.1.0\n"
+    assert done.stdout == f"flota version {release()}\n"
     assert callable(main)
     assert isinstance(root, Group)
 
@@ -356,8 +357,7 @@ _flota_completion
 
 @pytest.mark.parametrize(("shell", "script"), [("bash", BASH), ("fish", FISH), ("zsh", ZSH)])
 def test_a_real_shell_completes_names(shell: str, script: str, swarm: Daemon, flota: Flota) -> None:
-    if shutil.which(shell) is None:
-        pytest.skip(f"{shell} is not installed")
+    require(shell)
     for name in ("web", "worker", "other"):
         flota("service", "create", "-d", "--name", name, "busybox")
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.base.stored import release
 from flota.cli import colours
 from flota.cli.doctor import machine, swarm
 from flota.cli.doctor.finding import Finding
@@ -202,7 +203,7 @@ def test_the_command_asks_machine_daemon_and_swarm(
     assert done.lines[-1].endswith("warnings") or done.lines[-1].endswith("warning")
     assert "\x1b[" not in done.out
     rows = json.loads(flota("doctor", "--format", "json").out)
-    assert {"area": "daemon", "verdict": "ok", "what": "version 0.1.0, crun", "advice": ""} in rows
+    assert {"area": "daemon", "verdict": "ok", "what": f"version {release()}, crun", "advice": ""} in rows
     assert flota("doctor", "--format", "yamll").status != 0
 
 

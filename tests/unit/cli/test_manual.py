@@ -1,7 +1,6 @@
 """Manual pages: one for each command, with what its help says, in words that troff leaves alone."""
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
@@ -39,7 +38,7 @@ def test_only_macros_begin_with_a_dot(pages: dict[str, str]) -> None:
             assert macros.match(line) or not line.startswith((".", "'")), f"{name}: {line}"
 
 
-@pytest.mark.skipif(shutil.which("groff") is None, reason="groff is not installed")
+@pytest.mark.needs("groff")
 def test_groff_has_nothing_to_say(pages: dict[str, str], tmp_path: Path) -> None:
     for name, page in pages.items():
         (tmp_path / name).write_text(page)

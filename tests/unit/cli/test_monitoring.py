@@ -16,9 +16,7 @@ ROOT = Path(__file__).parents[3]
 PROMTOOL = ROOT / ".cache/prometheus/promtool"
 EXAMPLE = ROOT / "stacks/examples/monitoring"
 ALERTS = Path(__file__).with_name("alerts.yml")
-needs_promtool = pytest.mark.skipif(
-    not PROMTOOL.exists(), reason="Debian's promtool could not be fetched (tools/setup/install.sh)"
-)
+needs_promtool = pytest.mark.needs("promtool")
 
 
 def promtool(*words: str, folder: Path) -> None:

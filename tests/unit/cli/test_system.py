@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from flota.base.stored import release
 from flota.v1.local_pb2 import InfoResponse
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -36,12 +37,12 @@ def test_info_of_a_daemon_that_failed_says_why(daemon: Daemon, flota: Flota) -> 
 
 def test_version_tells_both_sides(daemon: Daemon, flota: Flota) -> None:
     shape = json.loads(flota("version", "--format", "json").out)
-    assert shape["Client"]["Version"] == shape["Server"]["Version"] == "0.1.0"
+    assert shape["Client"]["Version"] == shape["Server"]["Version"] == release()
     lines = flota("version").lines
     assert lines[0] == "Client:"
     assert "Server:" in lines
     assert flota("version", "-f", "{{.Server.Runtime}}").out == "crun\n"
-    assert flota("--version").out == "flota version 0.1.0\n"
+    assert flota("--version").out == f"flota version {release()}\n"
 
 
 def test_without_a_daemon_version_still_tells_its_own(flota: Flota, tmp_path: Path) -> None:

@@ -39,7 +39,7 @@ EVERYTHING = (
 )
 
 
-@pytest.mark.skipif(not HAPROXY.exists(), reason="Debian's haproxy could not be had")
+@pytest.mark.needs("haproxy")
 @pytest.mark.parametrize("with_certificate", [True, False])
 def test_haproxy_takes_it(tmp_path: Path, with_certificate: bool) -> None:
     pem = certificate_for("shop.example.com") if with_certificate else b""

@@ -1,18 +1,16 @@
 """The profile that containers have by default: who gets it, and what it allows, as Debian's parser reads it."""
 
 import re
-import shutil
 import subprocess
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from flota.worker.runtime import apparmor
+from tests.needs import TOOLS, require
 from tests.unit.runtime.test_bundle import MACHINE, configuration, container
 
-FETCHED = Path(__file__).parents[3] / ".cache/apparmor/apparmor_parser"
-PARSER = str(FETCHED) if FETCHED.exists() else shutil.which("apparmor_parser", path="/usr/sbin:/sbin")
+PARSER = TOOLS["apparmor_parser"]
 # Bits of a rule for files: parser/parser.h and the kernel's apparmor/include/file.h.
 EXECUTE, WRITE, READ, LINK, LOCK = 1, 2, 4, 16, 32
 
@@ -37,8 +35,7 @@ def test_who_has_which_profile(wanted: str, loaded: bool, has: str | None) -> No
 @pytest.fixture(scope="module")
 def rules() -> list[tuple[re.Pattern[str], int, bool]]:
     """Expression for a path, what it is about, whether that is refused."""
-    if PARSER is None:
-        pytest.skip("Debian's apparmor_parser could not be fetched (tools/setup/install.sh)")
+    require("apparmor_parser")
     command = [PARSER, "--skip-kernel-load", "--skip-cache", "--config-file=/dev/null", "--dump=rule-exprs"]
     done = subprocess.run(command, input=apparmor.profile(), capture_output=True, text=True, errors="replace")
     assert done.returncode == 0, done.stderr[-2000:]

@@ -1,25 +1,21 @@
 """What the release a050446 has stored opens whole, and its daemons run beside today's (README.md has what there is)."""
 
-import itertools
 import json
 import sys
-import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
-from flota.lab import Lab, LabNode
-from flota.v1.control_pb2 import CreateConfigRequest, ListConfigsRequest, ListNetworksRequest, ListSecretsRequest
+from flota.lab import Lab
+from flota.v1.control_pb2 import ListNetworksRequest, ListSecretsRequest
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
+from tests.released.checks import DOCKER, EVERYWHERE, Visitor, configs, containers, page, roll, rows, services
 
-pytestmark = [pytest.mark.xdist_group("released"), pytest.mark.timeout(600)]
-DOCKER = ("docker", "-H", "unix:///run/flota/docker.sock")
-_numbers = itertools.count(1)
-EVERYWHERE = {"m1", "m2", "m3", "w1"}
+pytestmark = [pytest.mark.xdist_group("released"), pytest.mark.timeout(600), pytest.mark.needs("root", "docker")]
+FILES = disks.HERE / disks.FIRST
 
 
 @pytest.fixture(scope="module")
@@ -34,21 +30,6 @@ def rel() -> Iterator[Lab]:
 def locked() -> Iterator[Lab]:
     with disks.boot("locked") as lab:
         yield lab
-
-
-def rows(node: LabNode, *command: str) -> list[str]:
-    """What a list says, in a template of its own, sorted."""
-    return sorted(node.flota(*command).splitlines())
-
-
-def services(node: LabNode) -> dict[str, str]:
-    lines = node.exec(["flota", "service", "ls", "--format", "{{.Name}}={{.Replicas}}"], check=False).stdout
-    return dict(line.split("=", 1) for line in lines.splitlines())
-
-
-def page(address: str) -> str:
-    with urlopen(f"http://{address}:8080/", timeout=10) as answer:
-        return str(answer.read().decode())
 
 
 def test_services_run_again_on_the_nodes_there_were(rel: Lab) -> None:
@@ -112,57 +93,6 @@ def test_volumes_and_containers_without_a_service_are_there(rel: Lab) -> None:
     assert "local1" in m2.exec([*DOCKER, "network", "ls"]).stdout
 
 
-class Visitor:
-    """Asks for the page at one node after the other, each time over a new connection, until its block ends."""
-
-    def __init__(self, lab: Lab) -> None:
-        self._addresses = [node.address for node in lab.nodes.values()]
-        self._done = threading.Event()
-        self._thread = threading.Thread(target=self._visit)
-        self.answered = 0
-        self.lost: list[str] = []
-
-    def _visit(self) -> None:
-        for address in itertools.cycle(self._addresses):
-            try:
-                assert page(address) == "colour = green\n"
-                self.answered += 1
-            except (OSError, AssertionError) as error:
-                self.lost.append(f"{address}: {error!r}")
-            if self._done.wait(0.02):
-                return
-
-    def __enter__(self) -> "Visitor":
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._done.set()
-        self._thread.join()
-
-
-def configs(swarm: Swarm, via: str) -> set[str]:
-    answer = swarm.control(via).ListConfigs(ListConfigsRequest(), wait_for_ready=True, timeout=60)
-    return {one.spec.annotations.name for one in answer.configs}
-
-
-def roll(lab: Lab, nodes: Sequence[str], environment: Path) -> None:
-    """Have nodes run another release, one after the other; after each the swarm takes a change and all can read it."""
-    for name in nodes:
-        lab.upgrade(name, environment)
-        note = CreateConfigRequest()
-        note.spec.annotations.name, note.spec.data = f"note-{next(_numbers)}", b"note"
-        with Swarm(lab) as swarm:
-            swarm.control("m1").CreateConfig(note, wait_for_ready=True, timeout=60)
-            for manager in ("m1", "m2", "m3"):
-                assert note.spec.annotations.name in configs(swarm, manager)
-
-
-def containers(lab: Lab) -> dict[str, list[str]]:
-    """The processes of the web servers, as each node has them."""
-    return {name: sorted(node.exec(["pidof", "httpd"], check=False).stdout.split()) for name, node in lab.nodes.items()}
-
-
 def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
     # A busy machine takes its time to start a daemon.
@@ -171,7 +101,7 @@ def roll_down_and_up(lab: Lab, nodes: Sequence[str], old: Path) -> None:
     w1.flota("volume", "create", *options, "made-today")
     wait_until(lambda: services(m1).get("web") == "4/4", "the page's servers")
     before = containers(lab)
-    with Visitor(lab) as visitor:
+    with Visitor(lab, "colour = green\n") as visitor:
         roll(lab, nodes, old)
         # What today's flota has written, the release reads.
         assert '"device": "/srv"' in w1.flota("volume", "inspect", "made-today")
@@ -195,11 +125,11 @@ def test_every_node_down_and_up_again(rel: Lab, tmp_path: Path) -> None:
 def test_a_locked_manager_and_a_backup(locked: Lab) -> None:
     m1 = locked.nodes["m1"]
     wait_until(lambda: "locked" in m1.exec(["flota", "info"], check=False).stdout, "it asks for its key", 60)
-    m1.exec(["flota", "swarm", "unlock"], input=(disks.HERE / "locked.unlock-key").read_text())
+    m1.exec(["flota", "swarm", "unlock"], input=(FILES / "locked.unlock-key").read_text())
     wait_until(lambda: services(m1) == {"after": "1/1", "web": "2/2"}, "its services", 120, step=1)
     assert rows(m1, "secret", "ls", "--format", "{{.Name}}") == ["sealed"]
     m1.flota("swarm", "leave", "--force")
-    m1.flota("backup", "restore", str(disks.HERE / "swarm.backup"))
+    m1.flota("backup", "restore", str(FILES / "swarm.backup"))
     assert set(services(m1)) == {"agent", "everywhere", "keeper", "once", "shop_page", "web"}
     assert len(rows(m1, "node", "ls", "-q")) == 5
     assert rows(m1, "stack", "history", "-q", "shop") == ["1", "2"]

@@ -1,0 +1,65 @@
+"""What tests need beside Python: root, and programs that `make setup` installs or fetches.
+
+A test declares them with `@pytest.mark.needs("haproxy")`; a fixture or helper calls `require("haproxy")`. Where one is
+missing the test is skipped, and named at the end of the run. In CI (the variable CI is set) it fails.
+"""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+CACHE = Path(__file__).parents[1] / ".cache"
+# A path is a file that tools/setup/test-tools.sh fetches. A string is an installed program, by name or path.
+TOOLS: dict[str, Path | str] = {
+    "apparmor_parser": CACHE / "apparmor/apparmor_parser",
+    "bash": "bash",
+    "buildah": "buildah",
+    "buildx": CACHE / "buildx/bin/docker-buildx",
+    "caddy": CACHE / "caddy/caddy",
+    "chromium": "chromium",
+    "compose-1": "docker-compose",
+    "compose-newest": CACHE / "compose/bin/docker-compose",
+    "docker": CACHE / "docker/docker",
+    "docker-newest": CACHE / "buildx/bin/docker",
+    "docker-registry": "docker-registry",
+    "dockerd": "dockerd",
+    "fish": "fish",
+    "groff": "groff",
+    "haproxy": CACHE / "haproxy/haproxy",
+    "iptables": "iptables-nft",
+    "journald": "/lib/systemd/systemd-journald",
+    "libfiu": CACHE / "fiu/fiu_posix_preload.so",
+    "libusrsctp": CACHE / "usrsctp/libusrsctp.so",
+    "mkfs.ext4": "mkfs.ext4",
+    "pgrep": "pgrep",
+    "prometheus": CACHE / "prometheus/prometheus",
+    "promtool": CACHE / "prometheus/promtool",
+    "runc": CACHE / "runc/runc",
+    "skopeo": "skopeo",
+    "ssh": "ssh",
+    "sshd": CACHE / "ssh/sshd",
+    "zsh": "zsh",
+}
+
+
+def is_there(name: str) -> bool:
+    """Whether this run has `name`: "root", or a key of TOOLS."""
+    if name == "root":
+        return os.geteuid() == 0
+    place = TOOLS[name]
+    return place.exists() if isinstance(place, Path) else shutil.which(place) is not None
+
+
+def require(*names: str) -> None:
+    """Skip the current test, or fail it in CI, unless all of `names` are there."""
+    if missing := [name for name in names if not is_there(name)]:
+        lacking(", ".join(missing))
+
+
+def lacking(what: str) -> None:
+    """Skip the current test, or fail it in CI, because `what` is missing."""
+    if os.environ.get("CI", "").lower() not in ("", "0", "false"):
+        pytest.fail(f"needs {what}, and CI skips no test for that (make setup)", pytrace=False)
+    pytest.skip(f"needs {what}")

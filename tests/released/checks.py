@@ -1,0 +1,83 @@
+"""What the tests of both releases ask of a lab."""
+
+import itertools
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.request import urlopen
+
+from flota.lab import Lab, LabNode
+from flota.v1.control_pb2 import CreateConfigRequest, ListConfigsRequest
+from tests.cluster.swarm import Swarm
+from tests.needs import TOOLS
+
+DOCKER = (str(TOOLS["docker"]), "-H", "unix:///run/flota/docker.sock")
+_numbers = itertools.count(1)
+EVERYWHERE = {"m1", "m2", "m3", "w1"}
+
+
+def rows(node: LabNode, *command: str) -> list[str]:
+    """What a list says, in a template of its own, sorted."""
+    return sorted(node.flota(*command).splitlines())
+
+
+def services(node: LabNode) -> dict[str, str]:
+    lines = node.exec(["flota", "service", "ls", "--format", "{{.Name}}={{.Replicas}}"], check=False).stdout
+    return dict(line.split("=", 1) for line in lines.splitlines())
+
+
+def page(address: str) -> str:
+    with urlopen(f"http://{address}:8080/", timeout=10) as answer:
+        return str(answer.read().decode())
+
+
+class Visitor:
+    """Asks for the page at one node after the other, each time over a new connection, until its block ends."""
+
+    def __init__(self, lab: Lab, expected: str) -> None:
+        self._expected = expected
+        self._addresses = [node.address for node in lab.nodes.values()]
+        self._done = threading.Event()
+        self._thread = threading.Thread(target=self._visit)
+        self.answered = 0
+        self.lost: list[str] = []
+
+    def _visit(self) -> None:
+        for address in itertools.cycle(self._addresses):
+            try:
+                assert page(address) == self._expected
+                self.answered += 1
+            except (OSError, AssertionError) as error:
+                self.lost.append(f"{address}: {error!r}")
+            if self._done.wait(0.02):
+                return
+
+    def __enter__(self) -> "Visitor":
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._done.set()
+        self._thread.join()
+
+
+def configs(swarm: Swarm, via: str) -> set[str]:
+    answer = swarm.control(via).ListConfigs(ListConfigsRequest(), wait_for_ready=True, timeout=60)
+    return {one.spec.annotations.name for one in answer.configs}
+
+
+def roll(lab: Lab, nodes: Sequence[str], environment: Path) -> None:
+    """Have nodes run another release, one after the other; after each the swarm takes a change and all can read it."""
+    for name in nodes:
+        lab.upgrade(name, environment)
+        note = CreateConfigRequest()
+        note.spec.annotations.name, note.spec.data = f"note-{next(_numbers)}", b"note"
+        with Swarm(lab) as swarm:
+            swarm.control("m1").CreateConfig(note, wait_for_ready=True, timeout=60)
+            for manager in ("m1", "m2", "m3"):
+                assert note.spec.annotations.name in configs(swarm, manager)
+
+
+def containers(lab: Lab) -> dict[str, list[str]]:
+    """The processes of the web servers, as each node has them."""
+    return {name: sorted(node.exec(["pidof", "httpd"], check=False).stdout.split()) for name, node in lab.nodes.items()}

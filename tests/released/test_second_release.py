@@ -1,0 +1,114 @@
+"""What the release 8374647 has stored opens whole, and its daemons run beside today's (README.md has what there is)."""
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
+from tests.released import disks
+from tests.released.checks import DOCKER, EVERYWHERE, Visitor, containers, page, roll, rows, services
+
+pytestmark = [
+    pytest.mark.xdist_group("released-2"),
+    pytest.mark.timeout(600),
+    pytest.mark.needs("root", "haproxy", "docker"),
+]
+FILES = disks.HERE / disks.SECOND
+PAGE = "built-by-8374647\n"
+FLOATING = "198.19.202.9"
+# Prints the page of a host name from the front door at an address; with a root certificate by HTTPS.
+FETCH = """
+import http.client, socket, ssl, sys
+address, host, *root = sys.argv[1:]
+connection = http.client.HTTPConnection(host, timeout=30)
+connection.sock = socket.create_connection((address, 443 if root else 80), 30)
+if root:
+    connection.sock = ssl.create_default_context(cafile=root[0]).wrap_socket(connection.sock, server_hostname=host)
+connection.request("GET", "/")
+print(connection.getresponse().read().decode(), end="")
+"""
+
+
+@pytest.fixture(scope="module")
+def rel2() -> Iterator[Lab]:
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
+        with disks.boot("rel2") as lab:
+            with Swarm(lab) as swarm:
+                wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes READY", 120, step=0.2)
+                for name, count in (("site", 2), ("keeper", 1), ("shop_page", 1)):
+                    wait_until(lambda n=name, c=count: swarm.running(n).total() == c, f"{name} runs", 120, step=0.2)
+            yield lab
+
+
+def routed(*arguments: str) -> str:
+    return subprocess.run([sys.executable, "-c", FETCH, FLOATING, *arguments], capture_output=True, text=True).stdout
+
+
+def test_services_and_the_built_image_are_as_they_were(rel2: Lab) -> None:
+    expected = {
+        "halted": "0/0 (stopped)",
+        "keeper": "1/1",
+        "nap": "0/0 (asleep)",
+        "once": "0/0 (2/2 completed)",
+        "shop_page": "1/1",
+        "site": "2/2",
+    }
+    wait_until(lambda: services(rel2.nodes["m1"]) == expected, "all services as they were", step=1)
+    for node in rel2.nodes.values():
+        wait_until(lambda node=node: page(node.address) == PAGE, f"the page, by {node.name}")
+
+
+def test_routes_answer_at_the_floating_address_with_the_same_root(rel2: Lab) -> None:
+    wait_until(lambda: routed("site.lan", str(FILES / "internal-root.pem")) == PAGE, "site.lan by HTTPS", step=0.5)
+    wait_until(lambda: routed("nap.lan") == PAGE, "nap.lan wakes its service", step=0.5)
+
+
+def test_volumes_history_users_and_audit_log_are_whole(rel2: Lab) -> None:
+    m1, m2, w1 = (rel2.nodes[name] for name in ("m1", "m2", "w1"))
+    assert json.loads(m1.flota("node", "inspect", "w1", "--format", "{{json .Spec.Labels}}")) == {"disk": "ssd"}
+    volumes = set(rows(m1, "volume", "ls", "--format", "{{.Node}} {{.Name}}"))
+    assert {"w1 precious", "m2 shop_pages", "m2 alonedata"} <= volumes
+    assert (w1.disk / "flota/volumes/precious/_data/copied").read_text() == "secret-of-8374647"
+    assert (m2.disk / "flota/volumes/alonedata/_data/x").read_text() == "standalone\n"
+    assert m2.exec([*DOCKER, "ps", "--filter", "name=alone", "--format", "{{.State}}"]).stdout == "running\n"
+    assert rows(m1, "stack", "history", "-q", "shop") == ["1", "2"]
+    assert m1.flota("service", "inspect", "shop_page", "--format", "{{.Spec.Labels.edition}}").strip() == "second"
+    [user] = rows(m1, "user", "ls")[1:]
+    assert {"deployer", "operator", "shop"} <= set(user.split())
+    assert "deployer" in m1.flota("audit")
+
+
+def test_both_releases_side_by_side_down_and_up_again(rel2: Lab, tmp_path: Path) -> None:
+    old = disks.release(tmp_path, disks.SECOND)
+    # A busy machine takes its time to start a daemon.
+    rel2.nodes["m1"].flota("swarm", "update", "--dispatcher-heartbeat", "10s")
+    wait_until(lambda: services(rel2.nodes["m1"])["nap"] == "0/0 (asleep)", "nap sleeps", step=1)
+    wait_until(lambda: sum(map(len, containers(rel2).values())) == 2, "only site has servers", step=0.5)
+    before = containers(rel2)
+    with Visitor(rel2, PAGE) as visitor:
+        roll(rel2, ["m2"], old)
+        assert rows(rel2.nodes["m2"], "stack", "history", "-q", "shop") == ["1", "2"]
+        roll(rel2, ["m2"], Path(sys.prefix))
+    assert visitor.lost == []
+    assert visitor.answered > 10
+    assert containers(rel2) == before
+
+
+def test_its_backup_is_restored(rel2: Lab) -> None:
+    """The last of the module: m1 leaves the swarm."""
+    m1 = rel2.nodes["m1"]
+    for name in ("m2", "m3", "w1"):
+        rel2.kill(name)
+    m1.flota("swarm", "leave", "--force")
+    m1.flota("backup", "restore", str(FILES / "swarm.backup"))
+    assert set(services(m1)) == {"halted", "keeper", "nap", "once", "shop_page", "site"}
+    assert rows(m1, "stack", "history", "-q", "shop") == ["1", "2"]
+    assert "deployer" in m1.flota("user", "ls")

@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# Make the virtual environment .venv as uv.lock pins it. Needs no root; does nothing if it is up to date.
+#   tools/setup/environment.sh [--runtime]     --runtime: without the packages for development
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+# Debian's own first: the package runs with it, and it is built with optimizations that a Python from elsewhere in PATH may lack.
+python=""
+for candidate in /usr/bin/python3 python3 python3.11 python3.12 python3.13; do
+  if command -v "$candidate" >/dev/null && "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+    python=$(command -v "$candidate"); break
+  fi
+done
+[ -n "$python" ] || { echo "setup: needs Python 3.11 or newer" >&2; exit 1; }
+
+tools/setup/uv.sh
+
+stamp=.cache/environment.$({ cat uv.lock pyproject.toml; "$python" -VV; echo "$python"; } | sha256sum | cut -c1-16)
+[ -x .venv/bin/flota ] || rm -f .cache/environment.*
+[ ! -e "$stamp" ] || exit 0
+only=()
+if [ "${1-}" = --runtime ]; then
+  stamp+=.runtime only=(--no-dev --inexact)
+  [ ! -e "$stamp" ] || exit 0
+fi
+printf '\033[2m· installing Python packages as uv.lock pins them\033[0m\n'
+.cache/uv/bin/uv sync --quiet --frozen --compile-bytecode --no-python-downloads --python "$python" "${only[@]}"
+.venv/bin/python -m compileall -q flota proto manager worker overlay stacks >/dev/null
+rm -f .cache/environment.*
+touch "$stamp"

@@ -1,0 +1,48 @@
+#!/usr/bin/env bash
+# Install and fetch the programs that tests drive (tests/needs.py). Needs root; does nothing that is done already.
+# A program that cannot be had is no error here: its tests are skipped, or fail in CI.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+say() { printf '\033[2m· %s\033[0m\n' "$*"; }
+
+tools/setup/packages.sh --optional tools/setup/debian-packages-tests.txt
+
+# Only single files of these packages: installing them would start their daemons on this machine.
+fetch_program() {  # PACKAGE FILE NAME: the package's file becomes .cache/NAME
+  [ ! -x ".cache/$3" ] || return 0
+  say "fetching ${2##*/} of Debian's $1, for tests"
+  local scratch; scratch=$(mktemp -d)
+  mkdir -p ".cache/${3%/*}"
+  if (cd "$scratch" && { apt-get download -qq "$1" || { apt-get update -q && apt-get download -qq "$1"; }; }) \
+      >"$scratch/log" 2>&1; then
+    dpkg-deb --fsys-tarfile "$scratch"/"$1"_*.deb | tar -xO ".$2" >".cache/$3.part" \
+      && chmod 0755 ".cache/$3.part" && mv ".cache/$3.part" ".cache/$3" || say "Debian's $1 has no $2"
+  else
+    say "Debian's $1 cannot be had"
+  fi
+  rm -rf "$scratch"
+}
+fetch_program docker.io /usr/bin/docker docker/docker
+fetch_program openssh-server /usr/sbin/sshd ssh/sshd
+fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
+fetch_program runc /usr/sbin/runc runc/runc
+[ -x .cache/runc/runc ] || fetch_program runc /usr/bin/runc runc/runc
+fetch_program caddy /usr/bin/caddy caddy/caddy
+fetch_program apparmor /sbin/apparmor_parser apparmor/apparmor_parser
+fetch_program prometheus /usr/bin/prometheus prometheus/prometheus
+fetch_program prometheus /usr/bin/promtool prometheus/promtool
+fetch_program libusrsctp2 "/usr/lib/$(dpkg-architecture -q DEB_HOST_MULTIARCH 2>/dev/null || echo x86_64-linux-gnu)/libusrsctp.so.2.0.0" \
+  usrsctp/libusrsctp.so
+for library in libfiu.so.1.1 fiu/fiu_run_preload.so fiu/fiu_posix_preload.so; do
+  fetch_program libfiu0 "/usr/lib/$library" "fiu/${library##*/}"
+done
+
+# What Debian 12 lacks: Docker's newest client, buildx, and Compose in Go.
+fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cache/FOLDER
+  [ ! -x ".cache/$1/bin/$2" ] && command -v micromamba >/dev/null || return 0
+  say "fetching ${*:3} of conda-forge, for tests"
+  micromamba create --quiet --yes --prefix "$PWD/.cache/$1" --channel conda-forge --override-channels "${@:3}" \
+    >/dev/null 2>&1 || say "$2 cannot be had"
+}
+fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
+fetch_conda compose docker-compose docker-compose
