@@ -6,6 +6,7 @@ aliases: each use is a copy, and a file that grows too large by them is refused.
 
 from __future__ import annotations
 
+import json
 import re
 from typing import Any
 
@@ -43,6 +44,8 @@ _FLOAT = re.compile(
     r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)"
 )
 _LONGEST_NUMBER = 100
+_ONLY_IN_JSON = re.compile("[\x7f-\x9f\u2028\u2029\ufffe\uffff]")
+_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def read_document(text: str, file: str) -> Map:
@@ -63,7 +66,7 @@ def _parse(text: str, file: str) -> Node | None:
     try:
         yaml = YAML(typ="safe", pure=True)
         yaml.Scanner = TabScanner
-        return yaml.compose(text)  # type: ignore[no-any-return]
+        return yaml.compose(_escaped_if_json(text))  # type: ignore[no-any-return]
     except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         what = _explained(str(error.problem or error.context or "it cannot be read"))
@@ -79,6 +82,17 @@ def _parse(text: str, file: str) -> Node | None:
     except (ValueError, IndexError, KeyError, AttributeError, TypeError, AssertionError) as error:
         # Errors that the parser does not handle, such as invalid directives.
         raise ComposeError(f"not YAML: {' '.join(str(error).split()) or type(error).__name__}", file) from None
+
+
+def _escaped_if_json(text: str) -> str:
+    """JSON's strings may hold characters that the YAML parser refuses, or takes for line breaks: escape those."""
+    if not _ONLY_IN_JSON.search(text):
+        return text
+    try:
+        json.loads(text)
+    except ValueError:
+        return text
+    return _ONLY_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def _explained(problem: str) -> str:
@@ -162,8 +176,17 @@ class _Builder:
         ):
             if node.style is None:
                 note_quotes(node.value, self._place(node))
-            return node.value
+            return self._text(node)
         return resolve(node.value)
+
+    def _text(self, node: Node) -> str:
+        """A scalar's text. JSON escapes a character beyond U+FFFF as two surrogates, which the parser leaves apart."""
+        text: str = node.value
+        if _SURROGATE.search(text):
+            text = text.encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
+            if lone := _SURROGATE.search(text):
+                self._fail(node, f"\\u{ord(lone[0]):04x} is half of a surrogate pair: both halves are needed")
+        return text
 
     def _items(self, node: SequenceNode, depth: int) -> Items:
         self._tag(node)
@@ -210,7 +233,7 @@ class _Builder:
         self._tag(node)
         if not node.value:
             self._fail(node, "a key is empty")
-        return str(node.value)
+        return self._text(node)
 
     def _merged(self, node: Node, depth: int) -> list[Map]:
         """The mappings merged by <<: one or a list, of which the first takes precedence."""

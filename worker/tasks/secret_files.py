@@ -1,6 +1,7 @@
 """Secrets and configs of this node's tasks: kept in memory only, and passed to containers as files."""
 
-from collections.abc import Callable, Iterable
+import posixpath
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from flota.v1.dispatcher_pb2 import AssignmentChange
@@ -39,16 +40,18 @@ class SecretFiles:
 
     def secret(self, task: Task, target: str) -> bytes:
         """The secret that the task has under the name `target`. Raises BadContainer, ContainerError."""
-        for reference in task.spec.container.secrets:
-            if target in (reference.file.name, reference.secret_name):
-                return self._secret(reference.secret_id, reference.secret_name).spec.data
+        references = task.spec.container.secrets
+        index = _find(target, [(each.file.name, each.secret_name) for each in references], _SECRETS)
+        if index is not None:
+            return self._secret(references[index].secret_id, references[index].secret_name).spec.data
         raise BadContainer(f"a template asks for secret {target!r}, which the service does not have")
 
     def config(self, task: Task, target: str) -> bytes:
         """The config that the task has under the name `target`. Raises BadContainer, ContainerError."""
-        for reference in task.spec.container.configs:
-            if target in (reference.file.name, reference.config_name):
-                return self._config(reference.config_id, reference.config_name).spec.data
+        references = task.spec.container.configs
+        index = _find(target, [(each.file.name, each.config_name) for each in references], "/")
+        if index is not None:
+            return self._config(references[index].config_id, references[index].config_name).spec.data
         raise BadContainer(f"a template asks for config {target!r}, which the service does not have")
 
     def files(self, task: Task, render: Render) -> tuple[PlacedFile, ...]:
@@ -76,6 +79,23 @@ class SecretFiles:
         if (found := self._configs.get(config_id)) is None:
             raise ContainerError(f"config {name} has not arrived on this node yet")
         return found
+
+
+def _find(wanted: str, references: Sequence[tuple[str, str]], directory: str) -> int | None:
+    """The index of the reference (target, name) that a template means.
+
+    First the target as it is written, as in Docker; then the object's name; then another spelling of the target's path,
+    since a stack gives the config `site` the target `/site`.
+    """
+    targets = [target or name for target, name in references]
+    for key, keys in (
+        (wanted, targets),
+        (wanted, [name for _, name in references]),
+        (posixpath.join(directory, wanted), [posixpath.join(directory, target) for target in targets]),
+    ):
+        if key in keys:
+            return keys.index(key)
+    return None
 
 
 def _content(kind: str, name: str, data: bytes, driver: str, render: Render) -> bytes:

@@ -154,8 +154,11 @@ def set_recursive(mount: Mount, word: str) -> None:
     mount.bind_writable_below = word == "writable"
 
 
-def parse_short_volume(text: str, folder: str) -> Mount:
-    """Compose's `[SOURCE:]TARGET[:OPTIONS]`; a relative source is taken from `folder`. Raises BadValue."""
+def parse_short_volume(text: str, folder: str) -> tuple[Mount, list[str]]:
+    """Compose's `[SOURCE:]TARGET[:OPTIONS]`, and a warning for each option that is ignored, as Docker ignores it.
+
+    A relative source is taken from `folder`. Raises BadValue.
+    """
     if _WINDOWS.match(text):
         raise BadValue(text, "it is a path of Windows; nodes run Linux: /data:/var/lib/data")
     parts = text.split(":")
@@ -169,26 +172,29 @@ def parse_short_volume(text: str, folder: str) -> Mount:
             mount = Mount(type=Mount.TYPE_BIND, source=absolute(source, folder), target=parts[1])
         else:
             mount = Mount(type=Mount.TYPE_VOLUME, source=source, target=parts[1])
-    for option in parts[2].split(",") if len(parts) == 3 else []:
-        _short_option(mount, option, text)
+    options = filter(None, parts[2].split(",")) if len(parts) == 3 else ()
+    unknown = [option for option in options if not _short_option(mount, option)]
     check_mount(mount, text)
-    return mount
+    known = ["ro", "rw", *(words(Mount.Propagation) if mount.type == Mount.TYPE_BIND else ["nocopy"])]
+    access = "read-only" if mount.read_only else "writable"
+    return mount, [
+        f"the option {option!r} is ignored, and {mount.target} is {access}: it is not one of {', '.join(known)}"
+        for option in unknown
+    ]
 
 
-def _short_option(mount: Mount, option: str, whole: str) -> None:
+def _short_option(mount: Mount, option: str) -> bool:
+    """Apply an option; False if this type of mount has no such option."""
     if option in ("ro", "rw"):
         mount.read_only = option == "ro"
     elif option == "nocopy" and mount.type == Mount.TYPE_VOLUME:
         mount.volume_nocopy = True
     elif option in words(Mount.Propagation) and mount.type == Mount.TYPE_BIND:
         mount.bind_propagation = words(Mount.Propagation)[option]
-    elif option in ("z", "Z", "cached", "delegated", "consistent"):
-        pass  # SELinux labels and hints for other systems: no effect here.
     else:
-        raise BadValue(
-            whole,
-            f"the option {option!r} is not one of ro, rw, nocopy (volumes), {', '.join(words(Mount.Propagation))}",
-        )
+        # SELinux labels and hints for other systems have no effect here.
+        return option in ("z", "Z", "cached", "delegated", "consistent")
+    return True
 
 
 def parse_short_tmpfs(text: str) -> tuple[Mount, list[str]]:

@@ -26,6 +26,7 @@ from flota.stacks.compose.canonical.leaves import (
     text,
     texts,
 )
+from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Items, Map, Spot
 from flota.v1.types_pb2 import Mount
 
@@ -54,7 +55,9 @@ def mounts(folder: str) -> Reader:
 
 
 def _short_mount(text: str, folder: str, spot: Spot) -> Map:
-    mount = parse_short_volume(text, folder)
+    mount, warnings = parse_short_volume(text, folder)
+    for warning in warnings:
+        note(spot, warning)
     entry = Map(spot.place)
     entry.put("type", word(Mount.Type, mount.type))
     if mount.source:

@@ -184,7 +184,6 @@ secrets: {s: {file: s.txt}, t: {external: true}}
         (r"volumes: ['C:\data:/data']", r"volumes[0]: invalid value 'C:\\data:/data': it is a path of Windows; nodes"),
         ("volumes: ['C:/data:/data:ro']", "volumes[0]: invalid value 'C:/data:/data:ro': it is a path of Windows"),
         ("volumes: [data]", "volumes[0]: invalid value 'data': the target 'data' must be an absolute path"),
-        ("volumes: ['a:/b:x']", "volumes[0]: invalid value 'a:/b:x': the option 'x' is not one of ro, rw"),
         ("volumes: [dta:/x]", "volumes[0]: volume 'dta' is not defined; did you mean 'data'?"),
         ("volumes: [zzz:/x]", "volumes[0]: volume 'zzz' is not defined; define it: volumes: {zzz: …}"),
         ("volumes: [/x, /x/]", "volumes[1]: another mount has the same target, /x/"),
@@ -396,3 +395,14 @@ def test_no_break_spaces_and_old_ends_of_lines(tmp_path: Path) -> None:
     (tmp_path / "mac.env").write_bytes(b"# settings\rLEVEL=5\r")
     loaded = project("services: {web: {image: x, env_file: mac.env}}", folder=str(tmp_path))
     assert loaded.tree["services"]["web"]["environment"] == {"LEVEL": "5"}
+
+
+@pytest.mark.parametrize(
+    ("written", "option", "read_only"),
+    [("data:/x:roz", "roz", False), ("data:/x:ro,,rshared", "rshared", True), ("/srv:/x:nocopy,ro", "nocopy", True)],
+)
+def test_an_unknown_volume_option_is_ignored_with_a_warning(written: str, option: str, read_only: bool) -> None:
+    made = stack(f"services: {{web: {{image: x, volumes: ['{written}']}}}}\nvolumes: {{data: {{}}}}")
+    assert made.services[0].task.container.mounts[0].read_only == read_only
+    [warning] = [str(each) for each in made.warnings if "is ignored" in str(each)]
+    assert f"the option {option!r} is ignored, and /x is {'read-only' if read_only else 'writable'}" in warning

@@ -1,6 +1,10 @@
 """YAML to trees: scalars as Docker's tools take them, anchors, merge keys, tags, and what is refused."""
 
+import json
+
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as some
 
 from flota.stacks.compose.reading import MAX_DEPTH, MAX_VALUES, read_document, resolve
 from flota.stacks.compose.tree import place_at, text_of
@@ -147,3 +151,17 @@ def test_tabs_are_blanks_but_no_indentation(text: str, value: object) -> None:
     assert read(text) == value
     with pytest.raises(ComposeError, match="indent with spaces"):
         read("a:\n\tb: 1")
+
+
+@given(some.text(min_size=1, max_size=20), some.booleans(), some.sampled_from([None, 2, "\t"]))
+@example("Hi 👋", True, None)
+@example("a\x85 b \u2028c\x7f\uffff/", False, "\t")
+def test_json_is_read_as_its_writer_meant(text: str, only_ascii: bool, indent: int | str | None) -> None:
+    value = {"a": {text: [text]}}
+    assert read(json.dumps(value, ensure_ascii=only_ascii, indent=indent)) == value
+
+
+@pytest.mark.parametrize("written", [r'a: "\ud83d"', r'"x\udc4b": 1', r'a: "\udc4b\ud83d"'])
+def test_half_a_surrogate_pair_is_refused_with_its_line(written: str) -> None:
+    with pytest.raises(ComposeError, match=r"c.yml:2.*\\ud\w+ is half of a surrogate pair"):
+        read(f"first: 1\n{written}")
