@@ -16,6 +16,7 @@ from flota.manager.store import LocalProposer, Store, Transaction
 from flota.simulation.fleet import Fleet, Pace
 from flota.simulation.virtual_time import VirtualClock
 from flota.specs.defaults import with_defaults
+from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster as ClusterObject
 from flota.v1.objects_pb2 import Network, Node, Service, Task
@@ -40,7 +41,7 @@ class SimulatedCluster:
     @asynccontextmanager
     async def alive(self) -> AsyncIterator["SimulatedCluster"]:
         """The leader's loops and the workers run meanwhile."""
-        cluster = ClusterObject(id=new_id(self.rng))
+        cluster = ClusterObject(id=new_id(self.rng), feature_level=LEVEL)
         cluster.spec.annotations.name = "default"
         ingress = Network(id=new_id(self.rng))
         ingress.spec.annotations.name, ingress.spec.ingress = "ingress", True

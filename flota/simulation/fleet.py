@@ -12,6 +12,7 @@ from random import Random
 
 from flota.manager.clock import Clock, timestamp
 from flota.manager.store import Store, Transaction, WatchClosed
+from flota.manager.task_status import note_start
 from flota.v1.objects_pb2 import Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import TaskState
@@ -130,4 +131,5 @@ class Fleet:
             changed.status.timestamp.CopyFrom(now)
             changed.status.applied_at.CopyFrom(now)
             changed.status.message = TaskState.Name(state)[len("TASK_STATE_") :].lower()
+            note_start(stored, changed)
             tx.update(changed)

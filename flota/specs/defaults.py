@@ -13,6 +13,8 @@ STOP_GRACE_SECONDS = 10
 RESTART_DELAY_SECONDS = 5
 MONITOR_SECONDS = 5
 PARALLELISM = 1
+# Not written into specs: the start period of the health check is added to it.
+UPDATE_DEADLINE_SECONDS = 600
 # For a service with a mode from a newer release, which this one does not know: it is left unchanged.
 UNKNOWN_MODE = "unknown"
 

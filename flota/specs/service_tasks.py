@@ -35,6 +35,9 @@ def is_outdated(service: Service, task: Task, node: Node | None) -> bool:
         return False
     wanted = service.spec.task
     placement = wanted.placement
+    if not task.node_id and task.spec.placement != placement:
+        # It would be placed by its own.
+        return True
     platforms = [(one.os, one.architecture) for one in placement.platforms]
     fits = node is None or (node_fits(placement.constraints, node) and platform_fits(platforms, node))
     return not fits or is_another(task.spec, wanted)

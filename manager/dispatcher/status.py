@@ -16,6 +16,7 @@ from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.dispatcher.metrics import COMMIT, START, UPDATES
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction
+from flota.manager.task_status import note_start
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.objects_pb2 import Task
@@ -184,6 +185,7 @@ class StatusWriter:
         status.message, status.error = _short(status.message), _short(status.error)
         status.applied_at.CopyFrom(timestamp(now))
         status.applied_by = self._applied_by
+        note_start(stored, changed)
         tx.update(changed)
         starts = stored.status.state < TaskState.TASK_STATE_RUNNING == status.state
         return _STARTED if starts else "taken"

@@ -1,10 +1,10 @@
 """The constraint enforcer: evicts tasks from nodes that no longer fulfil their constraints or have room for them.
 
-When a node changes (label, role, resources), its tasks are checked against their service's present constraints
-and against what the node has. Those that no longer fit are told to stop, and are REJECTED when they have: until then
-they keep what they hold, and what takes their place waits for them. (SwarmKit calls them REJECTED at once.) Only active
-nodes: a drained one is emptied anyway, a paused one keeps what it has. Semantics: SwarmKit's
-manager/orchestrator/constraintenforcer.
+When a node changes (label, role, resources), its tasks are checked against the constraints of their own spec and
+against what the node has. A running task that no longer fits is marked (`Task.evicted`), and the orchestrator moves it
+in its service's update order and pace (migration.py); others are told to stop. Either is REJECTED once it has stopped.
+Only active nodes: a drained one is emptied anyway, a paused one keeps what it has. Semantics: SwarmKit's
+manager/orchestrator/constraintenforcer, which stops all at once and judges by the service's newest constraints.
 """
 
 from collections.abc import Iterable, Iterator
@@ -13,12 +13,13 @@ from flota.manager.availability import availability
 from flota.manager.clock import Clock
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.decision_log import ENFORCER
-from flota.manager.orchestrator.tasks import is_news_for_tasks, wanted
+from flota.manager.orchestrator.own_spec import fits_its_node
+from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, wanted
 from flota.manager.scheduler.demand import GenericPool
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.constraints import node_fits
-from flota.v1.objects_pb2 import Node, Task
+from flota.specs.defaults import mode_of
+from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
 
@@ -45,9 +46,8 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
         if task.desired_state > TaskState.TASK_STATE_COMPLETE:
             continue
         service = tables.services.get(task.service_id)
-        placement = service.spec.task.placement if service is not None else task.spec.placement
-        if not node_fits(placement.constraints, node):
-            groups.append(_evict(task, MESSAGE, now))
+        if not fits_its_node(service, task, node):
+            groups += _evict(service, task, MESSAGE, now)
             continue
         reserved = task.spec.resources.reservations
         held = [(thing.kind, 1 if thing.name else thing.count) for thing in task.assigned_generic]
@@ -56,18 +56,25 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
             or (reserved.memory_bytes and reserved.memory_bytes > memory)
             or not generic.has(held)
         ):
-            groups.append(_evict(task, "assigned node no longer has the resources reserved for it", now))
+            groups += _evict(service, task, "assigned node no longer has the resources reserved for it", now)
             continue
+        if task.evicted:
+            stays = wanted(task, task.desired_state, now, "stays: its node suits it again", ENFORCER)
+            stays.evicted = stays.status.error = ""
+            groups.append(Group(node.id, update=[stays]))
         cpu -= reserved.nano_cpus
         memory -= reserved.memory_bytes
         generic.take(task.assigned_generic)
     return groups
 
 
-def _evict(task: Task, why: str, now: float) -> Group:
-    leaving = wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, ENFORCER)
+def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
+    moves = service is not None and mode_of(service.spec) == "replicated" and serves(task)
+    if moves and task.evicted == why:
+        return []
+    leaving = wanted(task, task.desired_state if moves else TaskState.TASK_STATE_SHUTDOWN, now, why, ENFORCER)
     leaving.evicted = leaving.status.error = why
-    return Group(task.node_id, update=[leaving])
+    return [Group(task.node_id, update=[leaving])]
 
 
 class ConstraintEnforcer(WatchLoop):

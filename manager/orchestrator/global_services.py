@@ -6,6 +6,7 @@ scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/g
 
 from flota.manager.availability import availability
 from flota.manager.orchestrator import update
+from flota.manager.orchestrator.own_spec import awaits_update
 from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, reconcile
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
@@ -21,7 +22,8 @@ def decide(service: Service, world: World) -> Decision:
     constraints = service.spec.task.placement.constraints
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
-        if must_leave(node) or not node_fits(constraints, node):
+        fits = node_fits(constraints, node) or (slot is not None and awaits_update(service, slot.live, node))
+        if must_leave(node) or not fits:
             if slot is not None:
                 why = "its node does not take the service's tasks any longer"
                 decision.groups += drop(service, slot.live, TaskState.TASK_STATE_SHUTDOWN, world, why)

@@ -13,13 +13,13 @@ from flota.manager.clock import Clock
 from flota.manager.orchestrator import dependencies, global_services, jobs, replicated
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.equipment import Equipment
-from flota.manager.orchestrator.restart import stopped_at
+from flota.manager.orchestrator.own_spec import updated_in_place
 from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated, takes_configs
+from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
@@ -70,33 +70,22 @@ def decide(service_id: str, world: World) -> Decision:
         decision = _MODES[mode_of(service.spec)](service, replace(world, held=waiting))
     if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):
         decision.groups.append(Group(service.id, update=[service]))
-    _give_configs(service, tasks, world, decision)
+    _update_in_place(service, tasks, world, decision)
     decision.waits = bool(waiting)
     return decision
 
 
-def _give_configs(service: Service, tasks: Iterable[Task], world: World, decision: Decision) -> None:
-    """Have running tasks take other configs without a restart, where the service wants that."""
+def _update_in_place(service: Service, tasks: Iterable[Task], world: World, decision: Decision) -> None:
+    """Give tasks the changes of their service's spec that need no restart."""
     if mode_of(service.spec) not in ("replicated", "global"):
         return
     busy = {changed.id for group in decision.groups for changed in group.update}
     for task in tasks:
-        if (
-            task.desired_state > TaskState.TASK_STATE_RUNNING
-            or not takes_configs(service, task)
-            or is_outdated(service, task, world.tables.nodes.get(task.node_id))
-        ):
-            continue
-        if task.id in busy:
+        changed = updated_in_place(service, task, world.tables)
+        if changed is not None and task.id in busy:
             decision.wake(world.now)
-            continue
-        copy = Task()
-        copy.CopyFrom(task)
-        container, wanted = copy.spec.container, service.spec.task.container
-        container.on_config_change = wanted.on_config_change
-        del container.configs[:]
-        container.configs.extend(wanted.configs)
-        decision.groups.append(Group(service.id, update=[copy]))
+        elif changed is not None:
+            decision.groups.append(Group(service.id, update=[changed]))
 
 
 def _is_held(service: Service, tables: ReadTables) -> bool:
@@ -143,22 +132,20 @@ class Orchestrator(WatchLoop):
         self._dirty: dict[str, None] = {}
         self._alarms: list[tuple[float, str]] = []
         self._alarm_of: dict[str, float] = {}
-        self._running_since: dict[str, float] = {}
+        self._leads_since = 0.0
         self._decided_at: dict[str, float] = {}
         # Names of services that others wait for → those.
         self._waited_for: dict[str, set[str]] = {}
         self._waiting: set[str] = set()
 
     def _begin(self) -> Iterator[None]:
+        self._leads_since = self._leads_since or self._clock.now()
         for service in self._store.services:
             self._touch(service.id)
             yield
         for task in self._store.tasks:
             yield
             self._touch(task.service_id)
-            if task.status.state == TaskState.TASK_STATE_RUNNING:
-                # An earlier leader saw it start.
-                self._running_since.setdefault(task.id, stopped_at(task))
 
     def _touch(self, service_id: str) -> None:
         if service_id:
@@ -173,7 +160,7 @@ class Orchestrator(WatchLoop):
 
     async def _round(self) -> float:
         """Decide some of the dirty services and commit."""
-        world = World(self._store, self._clock.now(), self._rng, self._running_since)
+        world = World(self._store, self._clock.now(), self._rng, self._leads_since)
         groups: list[Group] = []
         looked_at = 0
         for service_id in list(self._dirty)[:_SERVICES_AT_ONCE]:
@@ -269,15 +256,12 @@ class Orchestrator(WatchLoop):
         old = event.old
         self._touch_waiting(task.service_annotations.name)
         if event.kind == StoreAction.KIND_REMOVE:
-            self._running_since.pop(task.id, None)
             self._touch(task.service_id)
             return
         if not isinstance(old, Task):
             self._touch(task.service_id)
             return
         moved = old.status.state != task.status.state
-        if moved and task.status.state == TaskState.TASK_STATE_RUNNING:
-            self._running_since.setdefault(task.id, self._clock.now())
         ended = moved and is_terminal(task)
         # A move or an update waits for it, and minds why it has no node and whether it is healthy.
         told = (
@@ -286,8 +270,8 @@ class Orchestrator(WatchLoop):
             or old.status.unready != task.status.unready
             or old.room_after != task.room_after
         )
-        awaited = told and (task.moves or self._is_updating(task.service_id))
-        if ended or awaited or old.desired_state != task.desired_state:
+        awaited = told and (task.moves or task.standby or task.on_trial or self._is_updating(task.service_id))
+        if ended or awaited or old.desired_state != task.desired_state or old.evicted != task.evicted:
             self._touch(task.service_id)
 
     def _is_updating(self, service_id: str) -> bool:

@@ -1,41 +1,48 @@
-"""Moves a running task to another node without its service having one less meanwhile.
+"""Moves running tasks to other nodes, in their service's update order and at its pace.
 
-The new task (`Task.moves`) is wanted RUNNING beside the one it `replaces`, which is told to stop when the new one has
-started (started.py). Drains of services with update order start-first begin moves here; the rebalancer begins the
-others (rebalancer.py). A new task that fails is given up: a drain tries again after the restart delay for as long as
-the restart policy allows, and the old task runs on; a rebalance leaves things as they were.
+Moves for drains and evictions begin here (leaving.py says which), those of a rebalance in rebalancer.py. The new task
+(`Task.moves`) is on standby until it has a node and its turn has come: at most `parallelism` slots are changing at a
+time, by a move or by an update, and each counts for `delay` after its new task runs.
 
-Pure. Only replicated services move: a global service's task belongs to its node. (Docker's drain always stops first,
-moby#34139.)
+- stop-first: the old task is told to stop, and the restart rules start the new one when it has.
+- start-first: the new task starts, and the old one stops when that has started (started.py). If the new one fails, the
+  old one runs on: a drain or an eviction tries again after the restart delay, a rebalance does not.
+
+Pure. Only replicated services move: a global service's task belongs to its node. (Docker's drain stops all tasks at
+once, moby#34139.)
 """
 
-from flota.manager.availability import availability
-from flota.manager.clock import timestamp
-from flota.manager.orchestrator import decision_log
+import math
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator import standby
 from flota.manager.orchestrator.changes import Group
-from flota.manager.orchestrator.restart import delay_of, should_restart
-from flota.manager.orchestrator.slots import Decision, Slot, World, fresh
-from flota.manager.orchestrator.started import monitor_of, started_at
-from flota.manager.orchestrator.tasks import must_leave, trusted, wanted
+from flota.manager.orchestrator.decision_log import MOVE, short
+from flota.manager.orchestrator.leaving import is_moved, starts_first
+from flota.manager.orchestrator.restart import (
+    ended_by_itself,
+    ran_for,
+    schedule,
+    stopped_at,
+    succeed,
+    why_ended,
+)
+from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, successor_of
+from flota.manager.orchestrator.started import monitor_of, ran_since, started_at
+from flota.manager.orchestrator.tasks import has_no_room, wanted
+from flota.manager.orchestrator.update_plan import Plan
+from flota.manager.orchestrator.update_status import has_failed, is_under_way
+from flota.specs.restart_policy import STABLE_AFTER
 from flota.specs.service_tasks import is_outdated
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig
+from flota.v1.types_pb2 import TaskState
 
-_RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
-
-
-def is_draining(node: Node | None) -> bool:
-    """Whether the node is to be emptied, and can still run what it has."""
-    return (
-        node is not None
-        and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        and node.status.state != NodeState.NODE_STATE_DOWN
-    )
+_READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
 
 def pair_of(slot: Slot) -> tuple[Task, Task] | None:
-    """The task that is being moved, and the one that takes its place; None when nothing is."""
+    """The task that is being moved and still wanted, and the one that takes its place; None when there is none."""
     for new in slot.live:
         if new.moves and new.desired_state <= _RUNNING:
             for old in slot.live:
@@ -44,95 +51,137 @@ def pair_of(slot: Slot) -> tuple[Task, Task] | None:
     return None
 
 
-def advance(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
-    """Begin, continue or finish the slot's move. True while there is one: no other rule may touch the slot then."""
-    pair = pair_of(slot)
-    if pair is None:
-        return _begin(service, slot, world, decision)
-    old, new = pair
+def failed_to_move(task: Task, since: float) -> bool:
+    """Whether the task was moved to its node and failed there at once, after `since` (wall seconds)."""
+    failed = task.moves and ended_by_itself(task) and task.status.state != TaskState.TASK_STATE_COMPLETE
+    return failed and (ran_for(task) or 0.0) < STABLE_AFTER and stopped_at(task) > since
+
+
+def advance(service: Service, live: list[Slot], world: World, decision: Decision) -> list[Slot]:
+    """Begin, continue and finish moves. Returns the slots that this decision leaves unchanged."""
+    pairs = [(slot, pair) for slot in live if len(slot.live) > 1 and (pair := pair_of(slot)) is not None]
+    paired = {slot.key for slot, _ in pairs}
+    leaving = [
+        (slot, task)
+        for slot in live
+        for task in slot.live
+        if slot.key not in paired and is_moved(service, task, world.tables)
+    ]
+    groups = {
+        slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is off: {task.status.error}", MOVE)
+        for slot in live
+        for task in slot.live
+        # The one node that it was meant for cannot take it after all.
+        if task.moves and task.node_id and has_no_room(task)
+    }
+    if pairs or leaving:
+        plan = Plan.of(service)
+        free = (plan.parallelism or math.inf) - sum(is_changing(service, slot, plan, world, decision) for slot in live)
+        for slot, (old, new) in pairs:
+            if slot.key not in groups:
+                may_go = free > 0 or _cannot_wait(old, world)
+                groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
+                # One that the scheduler has yet to look at will want its turn in a moment.
+                free -= new.standby and (standby.has_place(new) or not has_no_room(new))
+        for slot, old in leaving:
+            if len(slot.live) > 1:
+                groups[slot.key] = _clear_the_way(service, slot, old, world)
+            elif free > 0 or _cannot_wait(old, world):
+                free -= 1
+                groups[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
+    decision.groups += [group for some in groups.values() for group in some]
+    return [slot for slot in live if not groups.get(slot.key)]
+
+
+def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
+    """Make the task that takes the place of `old`: on a given node, or ("") wherever there is room."""
+    new = successor_of(service, old.slot, old, world, _READY, node_id, why, MOVE)
+    succeed(new, old)
+    new.moves = True
+    new.on_trial = starts_first(service)
+    new.standby = starts_first(service) or standby.is_known_to_all(world)
+    return Group(service.id, create=[new], update=[] if new.standby else [wanted(old, _SHUTDOWN, world.now, why, MOVE)])
+
+
+def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> bool:
+    """Whether the slot counts against parallelism: a move, or the update in progress, has begun and is not over."""
+    for task in slot.live:
+        if task.desired_state > _RUNNING or not (task.moves or (task.replaces and is_under_way(service))):
+            continue
+        if task.standby:
+            if not task.moves and (standby.has_place(task) or not has_no_room(task)):
+                return True
+        elif task.status.state != _RUNNING:
+            if not has_no_room(task) or task.room_after:
+                return True
+        elif task.on_trial:
+            return True
+        elif (calm := ran_since(task) + plan.delay) > world.now:
+            decision.wake(calm)
+            return True
+    return False
+
+
+def _cannot_wait(old: Task, world: World) -> bool:
     node = world.node(old.node_id)
-    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
-        # Lost: the restart rules see that its successor is there already.
-        return False
-    started = started_at(new, world, monitor_of(service.spec.update))
-    if started is not None and started <= world.now:
-        why = f"moved: {decision_log.short(new.id)} runs in its place"
-        stopped = wanted(old, _SHUTDOWN, world.now, why, decision_log.MOVE)
-        decision.groups.append(Group(service.id, update=[trusted(new, world.now), stopped]))
-    elif is_terminal(new) or bool(new.node_id and must_leave(world.node(new.node_id))) or _is_last_active(node, world):
-        _give_up(service, slot, old, new, world, decision)
-    elif is_outdated(service, new, world.node(new.node_id)):
-        _write(decision, service, wanted(new, _SHUTDOWN, world.now, "its spec is outdated", decision_log.MOVE))
-    elif _has_no_room(new):
-        why = f"the move is off: {new.status.error}"
-        _write(decision, service, wanted(new, _SHUTDOWN, world.now, why, decision_log.MOVE))
-    elif new.desired_state < _RUNNING:
-        at = new.not_before.seconds + new.not_before.nanos / 1e9
-        if at <= world.now:
-            _write(decision, service, wanted(new, _RUNNING, world.now))
-        else:
-            decision.wake(at)
-    elif started is not None:
-        decision.wake(started)
-    return True
+    return node is not None and node.description.shutting_down
 
 
-def successor(service: Service, slot: Slot, old: Task, world: World, node_id: str, why: str) -> Task:
-    """A new task that takes the place of `old` once it runs; on a given node, or ("") wherever there is room."""
-    new = fresh(service, slot.key, world, _RUNNING, node_id, why=why, by=decision_log.MOVE)
-    new.replaces = old.id
-    new.moves = new.on_trial = True
-    return new
-
-
-def _begin(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
-    if service.spec.update.order != UpdateConfig.ORDER_START_FIRST or len(slot.live) != 1:
-        return False
-    old = slot.live[0]
-    node = world.node(old.node_id) if old.node_id else None
-    if (
-        node is None
-        or old.desired_state != _RUNNING
-        or old.status.state != _RUNNING
-        or not is_draining(node)
-        or _is_last_active(node, world)
-        or not should_restart(service, old, slot.tasks)
-    ):
-        return False
-    name = node.description.hostname or node.id
-    why = f"{name} is drained: starts before {decision_log.short(old.id)} stops"
-    decision.groups.append(Group(service.id, create=[successor(service, slot, old, world, "", why)]))
-    return True
-
-
-def _is_last_active(node: Node | None, world: World) -> bool:
-    """Whether a machine shuts down that no other active node can take over from."""
-    if node is None or not node.description.shutting_down:
-        return False
-    return not any(
-        other.id != node.id
-        and other.status.state == NodeState.NODE_STATE_READY
-        and availability(other) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-        for other in world.tables.nodes
-    )
-
-
-def _give_up(service: Service, slot: Slot, old: Task, new: Task, world: World, decision: Decision) -> None:
-    why = f"the move failed: {new.status.error or new.status.message or 'its node went'}"
-    group = Group(service.id, update=[wanted(new, _SHUTDOWN, world.now, why, decision_log.MOVE)])
+def _why(service: Service, old: Task, world: World) -> str:
     node = world.node(old.node_id)
-    if is_draining(node) and not _is_last_active(node, world) and should_restart(service, new, slot.tasks):
-        again = successor(service, slot, old, world, "", f"again, as {decision_log.short(new.id)} failed")
-        again.desired_state = TaskState.TASK_STATE_READY
-        again.not_before.CopyFrom(timestamp(world.now + delay_of(new.spec.restart)))
-        group.create.append(again)
-    decision.groups.append(group)
+    name = node.description.hostname or node.id if node is not None else old.node_id
+    cause = f"on {name}: {old.evicted}" if old.evicted else f"{name} is drained"
+    return f"{cause}: starts {'before' if starts_first(service) else 'after'} {short(old.id)} stops"
 
 
-def _has_no_room(new: Task) -> bool:
-    """Whether the one node the new task was meant for cannot take it after all."""
-    return bool(new.node_id and new.status.error) and new.status.state == TaskState.TASK_STATE_PENDING
+def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> list[Group]:
+    """An update has a second task in the slot. It ends what it began, unless it has failed."""
+    if not has_failed(service):
+        return []
+    tried = [task for task in slot.live if task is not old]
+    return drop(service, tried, _SHUTDOWN, world, f"its update has failed, and {short(old.id)} has to move", MOVE)
 
 
-def _write(decision: Decision, service: Service, task: Task) -> None:
-    decision.groups.append(Group(service.id, update=[task]))
+def _continue(
+    service: Service, slot: Slot, old: Task, new: Task, may_go: bool, world: World, decision: Decision
+) -> list[Group]:
+    needed = is_moved(service, old, world.tables)
+    if has_ended(old, world) and not needed:
+        # Lost, or to be stopped at once: the restart rules see that its successor is there already.
+        return []
+    if has_ended(new, world):
+        return [_give_up(service, slot, old, new, needed, world)]
+    if new.spec != old.spec and is_outdated(service, new, world.node(new.node_id)):
+        return drop(service, [new], _SHUTDOWN, world, "its spec is outdated", MOVE)
+    if not needed and new.standby and not standby.has_place(new) and not new.node_id:
+        return drop(service, [new], _SHUTDOWN, world, f"the move is off: {short(old.id)} may stay", MOVE)
+    handed_over = [standby.hand_over(service, new, [old], world, f"moved: {short(new.id)} takes its place", MOVE)]
+    if new.desired_state == _RUNNING:
+        started = started_at(new, monitor_of(service.spec.update))
+        if started is not None and started > world.now:
+            decision.wake(started)
+        return handed_over if started is not None and started <= world.now else []
+    if seconds(new.not_before) > world.now:
+        decision.wake(seconds(new.not_before))
+        return []
+    if not may_go or not standby.has_place(new):
+        return []
+    if new.on_trial and not new.room_after:
+        return [Group(service.id, update=[wanted(new, _RUNNING, world.now)])]
+    return handed_over
+
+
+def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, world: World) -> Group:
+    why = f"the move failed: it {why_ended(new, world.node(new.node_id))}"
+    group = Group(service.id, update=[wanted(new, _SHUTDOWN, world.now, why, MOVE)])
+    if needed:
+        group.create += begin(service, old, world, "", f"again, as {short(new.id)} failed").create
+        [again] = group.create
+        again.ClearField("restarts")
+        schedule(again, new, world.node(new.node_id), world.now, slot.tasks)
+        again.replaces = old.id
+        again.moves = again.standby = True
+        # The slot's task runs all the while: no restart attempt is used up.
+        again.restarts.attempts = old.restarts.attempts
+        again.restarts.recent[:] = old.restarts.recent
+    return group

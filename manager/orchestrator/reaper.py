@@ -1,20 +1,22 @@
 """The task reaper: deletes tasks that were to be removed and have stopped, and history beyond the limit.
 
-A slot (or node, for global services) keeps as many tasks as the cluster says, the live one included, and at least
-`max_attempts` + 1, because restarts are counted from what is kept. Only tasks that have ended are ever deleted, oldest
-first; not the one by which an update in progress knows how the slot went. Semantics: SwarmKit's
-manager/orchestrator/taskreaper.
+A slot (or node, for global services) keeps as many tasks as the cluster says, the live one included; with a limit on
+restarts `max_attempts` + 1. Only tasks that have ended are ever deleted, oldest first, and none that a decision rests
+on (`_still_needed`): the limit never decides what runs. Semantics: SwarmKit's manager/orchestrator/taskreaper.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
-from flota.manager.clock import Clock
-from flota.manager.orchestrator import update
+from flota.manager.clock import Clock, seconds
 from flota.manager.orchestrator.changes import Group, commit
+from flota.manager.orchestrator.migration import failed_to_move
+from flota.manager.orchestrator.verdicts import witness
+from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR
 from flota.manager.steps import do_at_once
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.specs.service_tasks import is_job
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
@@ -58,16 +60,30 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
         return []
     oldest_first = sorted(slot, key=lambda task: (task.meta.created_at.ToNanoseconds(), task.meta.version.index))
     service = tables.services.get(slot[0].service_id)
-    told_by = update.witness(service, oldest_first) if service is not None else None
+    needed = _still_needed(service, oldest_first) if service is not None else set()
     # What is still wanted is never history, even if it has ended: its successor is yet to be made.
     old = [
         task
         for task in oldest_first
         if task.desired_state > TaskState.TASK_STATE_COMPLETE
-        and task is not told_by
+        and task.id not in needed
         and may_go(task, tables.nodes.get(task.node_id))
     ]
     return old[:too_many]
+
+
+def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
+    """The ids of the tasks of a slot (oldest first) that are kept whatever the limit is."""
+    # The newest says whether the slot is given up, complete or stopped.
+    needed = {slot[-1].id, service.update_status.failed_task_id}
+    if (first := witness(service, slot)) is not None:
+        needed.add(first.id)
+    if is_job(service):
+        needed |= {task.id for task in slot if task.status.state == TaskState.TASK_STATE_COMPLETE}
+    # The rebalancer avoids the nodes where a move failed lately.
+    lately = seconds(slot[-1].meta.created_at) - FAILURES_COUNT_FOR
+    needed |= set({task.node_id: task.id for task in slot if failed_to_move(task, lately)}.values())
+    return needed
 
 
 class TaskReaper(WatchLoop):
@@ -101,7 +117,7 @@ class TaskReaper(WatchLoop):
                     for task in self._store.tasks.by("node", event.object.id):
                         self._note_task(task)
             elif isinstance(event.object, Service):
-                if isinstance(event.old, Service) and update.is_under_way(event.old):
+                if isinstance(event.old, Service) and event.old.update_status != event.object.update_status:
                     # Its witnesses may go now.
                     self._slots |= {slot_of(task) for task in self._store.tasks.by("service", event.object.id)}
             elif event.kind == StoreAction.KIND_UPDATE:

@@ -19,7 +19,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
-from flota.manager.orchestrator.restart import stopped_at, stopping
+from flota.manager.orchestrator.migration import failed_to_move
+from flota.manager.orchestrator.restart import stopping
 from flota.manager.orchestrator.slots import by_slot
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
@@ -61,7 +62,7 @@ def settled(service: Service, tables: ReadTables) -> bool:
         return False
     if any(mount.volume_node_affinity for mount in service.spec.task.container.mounts):
         return False
-    if service.update_status.state in _BUSY:
+    if service.update_status.state in _BUSY or service.update_status.paused_by_user:
         return False
     tasks = tables.tasks.by("service", service.id)
     if stopping("", tasks, tables.nodes.get):
@@ -142,7 +143,7 @@ class _Part:
         demand = picture.demand_of(tasks[0])
         if demand.binpack:
             return None
-        avoided = {task.node_id for task in all_tasks if _failed_to_move(task, tables, now)}
+        avoided = {task.node_id for task in all_tasks if failed_to_move(task, now - FAILURES_COUNT_FOR)}
         return cls(service, tasks, demand, picture, avoided)
 
     @property
@@ -265,14 +266,6 @@ def _next_move(parts: Sequence[_Part], infos: Sequence[NodeInfo]) -> tuple[_Part
                 if part.can_use(target) and part.keeps_balance(source, target) and part.fits(target):
                     return part, source, target
     return None
-
-
-def _failed_to_move(task: Task, tables: ReadTables, now: float) -> bool:
-    """Whether it was to take the place of a task that runs on, and failed a moment ago."""
-    if not task.moves or task.status.state not in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED):
-        return False
-    old = tables.tasks.get(task.replaces)
-    return old is not None and old.desired_state == _RUNNING and stopped_at(task) > now - FAILURES_COUNT_FOR
 
 
 def _mark(task: Task) -> str:

@@ -3,8 +3,8 @@
 A service is due when it was asked for (`Service.rebalance_asked`: by a person, or here when a node came
 (new_nodes.py) and its policy is on-join), or, with the policy always, whenever something changed. Moves are begun
 only while every task of the service runs and is healthy, at most `parallelism` at a time, and `delay` after the last
-ones. migration.py finishes them, always start-first. With no policy set anywhere this loop only notes which nodes
-came.
+ones ran. migration.py finishes them, in the service's update order. With no policy set anywhere this loop only notes
+which nodes came.
 """
 
 import math
@@ -14,11 +14,12 @@ from random import Random
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import decision_log
 from flota.manager.orchestrator.changes import Group, commit
-from flota.manager.orchestrator.migration import successor
+from flota.manager.orchestrator.migration import begin
 from flota.manager.orchestrator.new_nodes import Arrivals
 from flota.manager.orchestrator.rebalance import MOST_MOVES, Move, plan, settled
-from flota.manager.orchestrator.slots import Slot, World
-from flota.manager.orchestrator.update import Plan
+from flota.manager.orchestrator.slots import World
+from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.update_plan import Plan
 from flota.manager.scheduler.node_snapshot import picture_of
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
@@ -53,7 +54,6 @@ class Rebalancer(WatchLoop):
         self._rng = rng
         # Something happened since the last look.
         self._dirty = True
-        self._moved_at: dict[str, float] = {}
         self._alarm = math.inf
         self._looked_at = 0.0
 
@@ -133,9 +133,10 @@ class Rebalancer(WatchLoop):
         now = self._clock.now()
         ready = []
         for service in due:
-            calm = self._moved_at.get(service.id, 0.0) + Plan.of(service).delay
             if not settled(service, self._store):
                 continue
+            moved = [ran_since(task) for task in self._store.tasks.by("service", service.id) if task.moves]
+            calm = max(moved, default=0.0) + Plan.of(service).delay
             if calm > now:
                 self._alarm = min(self._alarm, calm)
                 continue
@@ -152,7 +153,6 @@ class Rebalancer(WatchLoop):
                 # Something happened while the plan was made: there will be another one.
                 self._dirty = True
             elif mine:
-                self._moved_at[service.id] = now
                 groups += [self._start(service, move) for move in mine]
             elif not moves and service.HasField("rebalance_asked"):
                 # While others still move, there may yet be one for the sake of all together.
@@ -164,8 +164,7 @@ class Rebalancer(WatchLoop):
         old = move.task
         name = move.target.node.description.hostname or move.target.id
         why = f"rebalance: moves {decision_log.short(old.id)} to {name}, as {move.why}"
-        new = successor(service, Slot(old.slot, [old]), old, world, move.target.id, why)
-        return Group(service.id, create=[new])
+        return begin(service, old, world, move.target.id, why)
 
 
 def at_once(service: Service) -> int:

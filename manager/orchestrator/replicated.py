@@ -5,7 +5,8 @@ manager/orchestrator/replicated.
 """
 
 from flota.manager.orchestrator import migration, update
-from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot, drop, fill, reconcile
+from flota.manager.orchestrator.scale_down import keep_order
+from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 
@@ -35,18 +36,15 @@ def decide(service: Service, world: World) -> Decision:
             why = f"{replicas_of(service)} replicas are wanted, and slot {key} had no task"
             decision.groups.append(fill(service, key, world, why=why))
     elif missing < 0:
-        ordered = keep_order(live)
+        ordered = keep_order(service, live, world)
         live, cut = ordered[:missing], ordered[missing:]
         for slot in cut:
             why = f"scaled down to {replicas_of(service)}"
             decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world, why)
     for slot in dead.values():
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
-    at_rest = [
-        slot
-        for slot in live
-        if not migration.advance(service, slot, world, decision) and not reconcile(service, slot, world, decision)
-    ]
+    unmoved = migration.advance(service, live, world, decision)
+    at_rest = [slot for slot in unmoved if not reconcile(service, slot, world, decision)]
     update.decide(service, live, at_rest, world, decision)
     return decision
 
@@ -60,27 +58,3 @@ def lowest_free(taken: set[Key], count: int) -> list[int]:
         if number not in taken:
             free.append(number)
     return free
-
-
-def keep_order(slots: list[Slot]) -> list[Slot]:
-    """Slots in the order in which they are kept when there are too many; the last ones go first.
-
-    Running ones stay before others, lower numbers before higher ones; above all, the nth copy on a node goes before
-    any (n-1)th, and what has no node yet goes before everything.
-    """
-    by_rank = sorted(slots, key=lambda slot: (not _runs(slot), slot.key))
-    copies: dict[str, int] = {}
-    order: list[tuple[float, Slot]] = []
-    for slot in by_rank:
-        node_id = next((task.node_id for task in slot.live if task.node_id), "")
-        if not node_id:
-            order.append((float("inf"), slot))
-            continue
-        copies[node_id] = nth = copies.get(node_id, 0) + 1
-        order.append((nth, slot))
-    order.sort(key=lambda entry: entry[0])
-    return [slot for _, slot in order]
-
-
-def _runs(slot: Slot) -> bool:
-    return any(task.status.state == TaskState.TASK_STATE_RUNNING for task in slot.live)

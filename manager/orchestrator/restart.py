@@ -5,35 +5,31 @@ and names the one it `replaces` and the time it may not start `not_before`. It b
 has come and the slot's former tasks have stopped, are on nodes that are down, or have had their own grace period and a
 minute more to stop. All of it stands in the tasks, so a new leader carries on where the old one was.
 
-Pure functions. Semantics: SwarmKit's manager/orchestrator/restart; the history it keeps in memory is counted here from
-the tasks that are kept (the reaper keeps enough of them).
+Only a task that ended by itself uses up a restart attempt or makes its successor wait. After short runs in a row the
+wait doubles. The counts are handed from task to task (`Task.restarts`).
+
+Pure functions. Semantics: SwarmKit's manager/orchestrator/restart, which counts drains and lost nodes too, and has no
+backoff.
 """
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 
-from flota.manager.availability import availability
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone
 from flota.specs.defaults import STOP_GRACE_SECONDS
+from flota.specs.restart_policy import delay_after, delay_of, short_runs_after
 from flota.specs.service_tasks import has_done_its_work, is_job
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
+from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 
-# Seconds; RestartPolicy.delay when unset.
-DEFAULT_DELAY = 5.0
 # Seconds a successor waits for its predecessor to stop, beyond the grace that one has (SwarmKit's TaskTimeout, which
 # knows no grace).
 STOP_TIMEOUT = 60.0
 
+_BY_ITSELF = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
+
 NodeOf = Callable[[str], Node | None]
-
-
-def delay_of(policy: RestartPolicy) -> float:
-    """Seconds between a task's end and the start of its successor."""
-    if not policy.HasField("delay"):
-        return DEFAULT_DELAY
-    return policy.delay.seconds + policy.delay.nanos / 1e9
 
 
 def stopped_at(task: Task) -> float:
@@ -42,20 +38,39 @@ def stopped_at(task: Task) -> float:
     return seconds(status.applied_at if status.HasField("applied_at") else status.timestamp)
 
 
-def restarts_of(task: Task, slot: Iterable[Task]) -> list[float]:
-    """When successors were made in this slot at the task's spec version (wall seconds).
+def ran_for(task: Task) -> float | None:
+    """Seconds for which a task that has ended ran; None if it never did.
 
-    Only the restart supervisor sets `not_before`; the updater's tasks have none.
+    By its node's clock: reports that come late, because no manager led, do not make a run longer.
     """
-    return [
-        seconds(other.meta.created_at)
-        for other in slot
-        if other.spec_version == task.spec_version and other.HasField("not_before")
-    ]
+    if not task.HasField("running_since_on_node"):
+        return None
+    return max(0.0, seconds(task.status.timestamp) - seconds(task.running_since_on_node))
+
+
+def ended_by_itself(task: Task) -> bool:
+    """Whether the task's program ended, or could not start: it was neither told to stop nor lost with its node."""
+    return task.status.state in _BY_ITSELF and not (task.interrupted or task.status.lost)
+
+
+def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
+    """How many restarts after failures came before `task` and count at its end, and when those in the window were."""
+    if task.HasField("restarts") or not task.HasField("not_before"):
+        count, times = task.restarts.attempts, list(task.restarts.recent)
+    else:
+        # An older release made it, which counted from the history.
+        before = [one for one in slot if one.id != task.id and one.spec_version == task.spec_version]
+        times = [stopped_at(one) for one in before if ended_by_itself(one)]
+        count = len(times)
+    window = task.spec.restart.window.ToNanoseconds() / 1e9
+    if not window:
+        return count, []
+    times = [when for when in times if when >= stopped_at(task) - window]
+    return len(times), times
 
 
 def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
-    """Whether `task`, which has ended or lost its node, gets a successor. `slot` has all its slot's kept tasks."""
+    """Whether `task`, which has ended or has to leave its node, gets a successor. `slot` has its slot's kept tasks."""
     policy = task.spec.restart
     condition = policy.condition
     if condition == RestartPolicy.CONDITION_ANY and is_job(service):
@@ -64,30 +79,53 @@ def should_restart(service: Service, task: Task, slot: Sequence[Task]) -> bool:
         return False
     if condition == RestartPolicy.CONDITION_ON_FAILURE and task.status.state == TaskState.TASK_STATE_COMPLETE:
         return False
-    if policy.max_attempts == 0:
-        return True
-    made = restarts_of(task, slot)
-    window = policy.window.seconds + policy.window.nanos / 1e9
-    if window > 0:
-        end = stopped_at(task)
-        made = [when for when in made if end - window <= when <= end]
-    return len(made) < policy.max_attempts
+    return not policy.max_attempts or not ended_by_itself(task) or _attempts(task, slot)[0] < policy.max_attempts
 
 
-def schedule(successor: Task, task: Task, node: Node | None, now: float) -> None:
-    """Write into `successor` which task it waits for and how long.
+def succeed(successor: Task, task: Task) -> None:
+    """Write into `successor` whose place it takes, and the failures in the slot so far."""
+    successor.replaces = task.id
+    successor.former_node_id = (
+        task.node_id if task.status.state >= TaskState.TASK_STATE_ASSIGNED and task.node_id else task.former_node_id
+    )
+    successor.restarts.SetInParent()
+    if successor.spec_version == task.spec_version:
+        successor.restarts.attempts = task.restarts.attempts
+        successor.restarts.recent.extend(task.restarts.recent)
+
+
+def schedule(successor: Task, task: Task, node: Node | None, now: float, slot: Iterable[Task] = ()) -> None:
+    """Write into `successor` which task it waits for and how long, and count that one's failure.
 
     The delay is there against tasks that fail in a loop. One whose node is being drained has not failed; nor has one
     that was lost with its node, where SwarmKit waits all the same.
     """
-    successor.replaces = task.id
-    successor.not_before.CopyFrom(timestamp(now + _delay(task, node)))
+    succeed(successor, task)
+    successor.standby = task.standby
+    # A move is not over until a task has run in the new place.
+    successor.moves = task.moves and not task.HasField("running_since") and ended_by_itself(task)
+    delay = _delay(task)
+    successor.not_before.CopyFrom(timestamp(now + delay))
+    if not ended_by_itself(task):
+        return
+    policy, restarts = task.spec.restart, successor.restarts
+    count, times = _attempts(task, slot) if successor.spec_version == task.spec_version else (0, [])
+    restarts.attempts = count + 1
+    if policy.max_attempts and policy.window.ToNanoseconds():
+        restarts.recent[:] = [*times, now]
+    restarts.short_runs = _short_runs(task)
+    restarts.backoff = delay > delay_of(policy)
 
 
-def _delay(task: Task, node: Node | None) -> float:
-    drained = node is not None and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
-    lost = task.status.state == TaskState.TASK_STATE_ORPHANED or (is_gone(task, node) and not is_terminal(task))
-    return 0.0 if drained or lost else delay_of(task.spec.restart)
+def _short_runs(task: Task) -> int:
+    """How many tasks in a row ended soon after their start, this one included."""
+    return short_runs_after(task.restarts.short_runs, ran_for(task) or 0.0)
+
+
+def _delay(task: Task) -> float:
+    if not ended_by_itself(task):
+        return 0.0
+    return delay_after(task.spec.restart, _short_runs(task), task.status.state == TaskState.TASK_STATE_COMPLETE)
 
 
 def why_ended(task: Task, node: Node | None) -> str:
@@ -101,6 +139,8 @@ def why_ended(task: Task, node: Node | None) -> str:
             if status.container.exit_code:
                 reason = f"exit code {status.container.exit_code}" + (f", {reason}" if reason else "")
             return f"{TaskState.Name(state)[len('TASK_STATE_') :].lower()}: {reason or 'no reason given'}"
+    if task.evicted:
+        return f"is evicted: {task.evicted}"
     if node is None:
         return "lost its node, which is gone"
     name = node.description.hostname or node.id
@@ -109,10 +149,12 @@ def why_ended(task: Task, node: Node | None) -> str:
 
 def restarts_in_words(service: Service, task: Task, slot: Iterable[Task], node: Node | None) -> str:
     """For people: when the successor starts, and how many there may be."""
-    delay = _delay(task, node)
+    delay = _delay(task)
     text = f"starts {delay:g} s later" if delay else "starts at once"
+    if delay > delay_of(task.spec.restart):
+        text += f" (crash loop: {_short_runs(task)} short runs in a row)"
     most = task.spec.restart.max_attempts
-    return f"{text}, restart {len(restarts_of(task, slot)) + 1} of {most}" if most else text
+    return f"{text}, restart {_attempts(task, slot)[0] + 1} of {most}" if most and ended_by_itself(task) else text
 
 
 def no_restart_in_words(service: Service, task: Task) -> str:
@@ -131,8 +173,12 @@ def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf) -> float:
     """When a task that is wanted READY may become wanted RUNNING (wall seconds; 0 = at once).
 
     It waits for every task of its slot that is to stop: the one it replaces may itself never have run, and have
-    waited for yet another. The time is an upper bound: they may have stopped before.
+    waited for yet another. The time is an upper bound: they may have stopped before. A task on standby
+    waits without a bound while another one is wanted in its slot (standby.py).
     """
+    slot = list(slot)
+    if task.standby and any(one.id != task.id and one.desired_state <= TaskState.TASK_STATE_RUNNING for one in slot):
+        return math.inf
     earliest = seconds(task.not_before) if task.HasField("not_before") else 0.0
     return max([earliest, *map(_gone_by, stopping(task.id, slot, node_of))])
 

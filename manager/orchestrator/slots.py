@@ -5,12 +5,15 @@ is how slots are read, how ended tasks get successors and how waiting successors
 be is decided in `replicated`, `global_services` and `jobs`, and replacing outdated tasks in `update`.
 """
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from random import Random
 
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
+from flota.manager.orchestrator.leaving import is_moved
+from flota.manager.orchestrator.own_spec import version_for
 from flota.manager.orchestrator.restart import (
     may_start_at,
     no_restart_in_words,
@@ -21,7 +24,16 @@ from flota.manager.orchestrator.restart import (
     waits,
     why_ended,
 )
-from flota.manager.orchestrator.tasks import Desired, is_gone, must_leave, new_task, trusted, wanted
+from flota.manager.orchestrator.tasks import (
+    Desired,
+    has_no_room,
+    is_gone,
+    must_leave,
+    new_task,
+    serves,
+    trusted,
+    wanted,
+)
 from flota.manager.store import ReadTables
 from flota.specs.service_tasks import is_job, is_outdated, was_stopped_with_its_service
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
@@ -33,13 +45,13 @@ Key = int | str
 
 @dataclass
 class World:
-    """What a decision may look at: the tables, the time, chance, and what this leader has seen for itself."""
+    """What a decision may look at: the tables, the time and chance."""
 
     tables: ReadTables
     now: float
     rng: Random
-    # When each task was first seen RUNNING (wall seconds); only the updater asks.
-    running_since: dict[str, float] = field(default_factory=dict)
+    # Since when this manager leads (wall seconds): deadlines wait until the nodes could report to it.
+    leads_since: float = 0.0
     # What the service at hand waits for before its update goes on; "" = nothing.
     held: str = ""
 
@@ -67,7 +79,8 @@ class Decision:
 
     def wake(self, at: float) -> None:
         """Look again at `at`, or earlier."""
-        self.wake_at = at if self.wake_at is None else min(self.wake_at, at)
+        if at < (math.inf if self.wake_at is None else self.wake_at):
+            self.wake_at = at
 
 
 @dataclass
@@ -136,7 +149,7 @@ def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -
 
 def has_ended(task: Task, world: World) -> bool:
     """Whether a wanted task needs a successor: it stopped, or it cannot stay where it is."""
-    return is_terminal(task) or bool(task.node_id and must_leave(world.node(task.node_id)))
+    return is_terminal(task) or bool(task.evicted or (task.node_id and must_leave(world.node(task.node_id))))
 
 
 def reconcile(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
@@ -149,7 +162,7 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
         return True
     busy = False
     for task in slot.live:
-        if task.desired_state > running:
+        if task.desired_state > running or is_moved(service, task, world.tables):
             continue
         if has_ended(task, world):
             if waits(task, world.now):
@@ -173,7 +186,7 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
         other is not task
         and other.desired_state <= TaskState.TASK_STATE_COMPLETE
         and not has_ended(other, world)
-        and not is_outdated(service, other, world.node(other.node_id))
+        and _takes_over(service, other, task, world)
         for other in slot.live
     )
     restarts = not replaced_already and should_restart(service, task, slot.tasks)
@@ -183,11 +196,27 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""
         told = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.node(task.node_id))}"
-        successor = fresh(service, slot.key, world, TaskState.TASK_STATE_READY, node_id, why=told, by=RESTART)
+        successor = successor_of(service, slot.key, task, world, TaskState.TASK_STATE_READY, node_id, told, RESTART)
         successor.on_trial = task.on_trial
-        schedule(successor, task, world.node(task.node_id), world.now)
+        schedule(successor, task, world.node(task.node_id), world.now, slot.tasks)
         group.create.append(successor)
     return group
+
+
+def _takes_over(service: Service, other: Task, task: Task, world: World) -> bool:
+    """Whether `other` makes a successor of `task` needless: not if an update made it, and it does not get to run."""
+    if other.moves and other.replaces == task.id:
+        return True
+    stuck = has_no_room(other) or (other.restarts.short_runs and not serves(other))
+    return not stuck and not is_outdated(service, other, world.node(other.node_id))
+
+
+def successor_of(
+    service: Service, key: Key, task: Task, world: World, desired: Desired, node_id: str = "", why: str = "",
+    by: str = ORCHESTRATOR,
+) -> Task:  # fmt: skip
+    """A new task in the place of `task`; with the spec of that one, while an update has not reached it."""
+    return fresh(version_for(service, task, world.tables), key, world, desired, node_id, why, by)
 
 
 def fresh(

@@ -4,8 +4,8 @@ A program that is about to fail runs for a moment, too. So a new task counts as 
 a health check, once it has run for the time in which an update watches for failures. (Swarm takes any task that runs.)
 """
 
+from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import stopped_at
-from flota.manager.orchestrator.slots import World
 from flota.specs.defaults import MONITOR_SECONDS
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState, UpdateConfig
@@ -16,14 +16,14 @@ def monitor_of(config: UpdateConfig) -> float:
     return config.monitor.seconds + config.monitor.nanos / 1e9 if config.HasField("monitor") else MONITOR_SECONDS
 
 
-def ran_since(task: Task, world: World) -> float:
-    """When a task that runs was first seen running (wall seconds)."""
-    return world.running_since.get(task.id, stopped_at(task))
+def ran_since(task: Task) -> float:
+    """When the managers learned that a task runs; of one that never ran, that it had ended (wall seconds)."""
+    return seconds(task.running_since) if task.HasField("running_since") else stopped_at(task)
 
 
-def started_at(task: Task, world: World, monitor: float) -> float | None:
+def started_at(task: Task, monitor: float) -> float | None:
     """When the task counts as started (wall seconds, perhaps yet to come); None while it does not run."""
     if task.status.state != TaskState.TASK_STATE_RUNNING or task.status.unready:
         return None
-    since = ran_since(task, world)
+    since = ran_since(task)
     return since if task.status.container.healthy else since + monitor

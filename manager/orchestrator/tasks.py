@@ -64,6 +64,14 @@ def wanted(task: Task, desired: Desired, now: float, why: str = "", by: str = OR
     copy = Task()
     copy.CopyFrom(task)
     copy.desired_state = desired
+    if desired <= TaskState.TASK_STATE_COMPLETE:
+        copy.interrupted = False
+    elif not is_terminal(task):
+        copy.interrupted = True
+    if task.desired_state == TaskState.TASK_STATE_READY < desired <= TaskState.TASK_STATE_COMPLETE:
+        copy.released_at.CopyFrom(timestamp(now))
+    if desired != task.desired_state:
+        copy.standby = False
     if why:
         note(copy, by, why, now)
     if desired > TaskState.TASK_STATE_COMPLETE and task.status.state < TaskState.TASK_STATE_ASSIGNED:
@@ -79,6 +87,16 @@ def trusted(task: Task, now: float) -> Task:
     copy = wanted(task, task.desired_state, now)
     copy.on_trial = False
     return copy
+
+
+def serves(task: Task) -> bool:
+    """Whether the task runs and is wanted running."""
+    return task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING
+
+
+def has_no_room(task: Task) -> bool:
+    """Whether allocator or scheduler looked at the task, and it has to wait."""
+    return task.status.state <= TaskState.TASK_STATE_PENDING and bool(task.status.error)
 
 
 def must_leave(node: Node | None) -> bool:
@@ -111,3 +129,8 @@ def is_gone(task: Task, node: Node | None) -> bool:
     if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
         return True
     return node is None or node.status.state == NodeState.NODE_STATE_DOWN
+
+
+def is_heard(node: Node | None) -> bool:
+    """Whether what the store says of the node's tasks is up to date."""
+    return node is not None and node.status.state == NodeState.NODE_STATE_READY

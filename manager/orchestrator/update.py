@@ -1,145 +1,252 @@
-"""The updater: replaces outdated tasks slot by slot, watches whether the new ones hold, and pauses or rolls back.
+"""The updater: replaces outdated tasks slot by slot, and ends with a verdict: completed, paused or rolled back.
 
-Pure, and level-triggered: everything it needs stands in the service (`update_status`) and its tasks, except when a task
-was first seen running. A slot has been "touched" by the update in progress when it has a task of the current spec
-version made since the update began; the first such task says how the slot went.
+Pure, and level-triggered: everything it needs is in the service (`update_status`) and its tasks. verdicts.py says how
+each slot went.
 
-- A touched slot is busy until its first new task runs (or has ended), and then for the configured delay. At most
-  `parallelism` slots are busy at once. Slots where nothing runs come first, so that a newer spec, which supersedes an
+- A slot is busy until its new task runs (or has failed), and then for the configured delay. At most `parallelism`
+  slots are busy at once, moves included. Slots where nothing runs come first, so that a newer spec, which supersedes an
   update in progress, takes over the slots where that one was at work before it touches others.
-- stop-first: the new task is wanted READY and replaces the old one, which is wanted SHUTDOWN; the restart rules start
-  it when the old one has stopped. start-first: the new one is wanted RUNNING; the old one goes when that has started
-  (started.py), or before it if what it holds is what the new one waits for (a host port, say).
-- A first new task that ends within `monitor` of running is a failure. More failures than `max_failure_ratio` of the
-  slots concerned: pause, or go back to the previous spec. A rollback that fails pauses; it is never rolled back.
-- After the last slot, failures are watched for one more `monitor`.
+- stop-first: the old task is told to stop when the new one is sure of a node (standby.py). start-first: when the new
+  one has started (started.py), or before that if the old one holds what the new one waits for (a host port, say).
+- More failed or late slots than `max_failure_ratio` of those concerned: pause, or go back to the previous spec. A
+  rollback that fails pauses; it is never rolled back.
+- An update is completed only if no slot kept the old version, and the new one ran for the monitor time.
+- While a user holds an update, the slots that were begun are finished and no others are begun.
 
-A service whose spec changes loses its `update_status` (the control API clears it), so a newer spec supersedes.
 Semantics: SwarmKit's manager/orchestrator/update.
 """
 
-from collections.abc import Iterable
-from dataclasses import dataclass
-
 from flota.manager.clock import seconds, timestamp
+from flota.manager.orchestrator import standby, update_status
 from flota.manager.orchestrator.changes import Group
-from flota.manager.orchestrator.decision_log import UPDATE, note, short
-from flota.manager.orchestrator.restart import stopped_at
-from flota.manager.orchestrator.slots import Decision, Slot, World, drop, fresh
-from flota.manager.orchestrator.started import monitor_of, ran_since, started_at
-from flota.manager.orchestrator.tasks import is_gone, trusted, wanted
-from flota.specs.service_tasks import has_done_its_work, is_outdated
+from flota.manager.orchestrator.decision_log import UPDATE, short
+from flota.manager.orchestrator.migration import is_changing, pair_of
+from flota.manager.orchestrator.restart import stopped_at, succeed
+from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, fresh, has_ended
+from flota.manager.orchestrator.started import ran_since, started_at
+from flota.manager.orchestrator.tasks import has_no_room, is_gone, is_heard, serves, wanted
+from flota.manager.orchestrator.update_plan import Plan
+from flota.manager.orchestrator.verdicts import (
+    Outcome,
+    Verdict,
+    duration,
+    has_proven_itself,
+    in_words,
+    is_overdue,
+    judge,
+)
+from flota.specs.constraints import node_fits
+from flota.specs.defaults import mode_of
+from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import TaskState, UpdateConfig, UpdateStatus
+from flota.v1.types_pb2 import NodeState, TaskState, UpdateConfig, UpdateStatus
 
-_IN_PROGRESS = {UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED}
+_READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 # Seconds in which the scheduler uses what became free.
 _SCHEDULED_WITHIN = 1.0
-# It was told to stop, or was lost with its node.
-_NOT_BY_ITSELF = {TaskState.TASK_STATE_SHUTDOWN, TaskState.TASK_STATE_ORPHANED}
-_PAUSED = {UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED}
-
-
-@dataclass(frozen=True)
-class Plan:
-    """An update configuration, read: times in seconds, parallelism 0 = all."""
-
-    parallelism: int
-    delay: float
-    # How long a new task is watched, and how long it has to run before the old one may stop (start-first).
-    monitor: float
-    trial: float
-    action: "UpdateConfig.FailureAction.ValueType"
-    ratio: float
-    start_first: bool
-
-    @classmethod
-    def of(cls, service: Service) -> "Plan":
-        """The one that counts now: the rollback's while rolling back."""
-        rolling_back = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
-        spec = service.spec
-        config = spec.rollback if rolling_back else spec.update
-        if not (spec.HasField("rollback") if rolling_back else spec.HasField("update")):
-            config = UpdateConfig(parallelism=1)
-        delay = config.delay.seconds + config.delay.nanos / 1e9
-        monitor = monitor_of(config)
-        action = config.failure_action
-        if rolling_back and action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
-            action = UpdateConfig.FAILURE_ACTION_PAUSE
-        return cls(
-            parallelism=config.parallelism,
-            delay=delay,
-            # Swarm's rule: the next slot's start must not hide the failure of the last one. But 0 was asked for.
-            monitor=monitor if monitor > delay or not monitor else delay + 1.0,
-            trial=monitor,
-            action=action,
-            ratio=config.max_failure_ratio,
-            start_first=config.order == UpdateConfig.ORDER_START_FIRST,
-        )
 
 
 def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
     """Add to `decision` what the update needs next. `live` are all slots, `at_rest` those that nothing else changes."""
-    state = service.update_status.state
-    if state in _PAUSED:
+    if update_status.has_failed(service):
+        decision.groups += [group for slot in at_rest for group in _withdraw(service, slot, world)]
         return
-    message = f"waits for {world.held}" if world.held else "update in progress"
+    live = [slot for slot in live if not _is_away(slot, world)]
     dirty = [slot for slot in live if _is_dirty(service, slot, world)]
-    if state not in _IN_PROGRESS:
-        outdated = [slot for slot in dirty if any(_outdated(service, task, world) for task in slot.live)]
-        if not outdated:
-            _drop_doubles(service, dirty, at_rest, world, decision)
-            return
-        service = _with_status(service, UpdateStatus.STATE_UPDATING, message, world.now)
-        decision.groups.append(Group(service.id, update=[service]))
-    elif state == UpdateStatus.STATE_UPDATING and message != service.update_status.message:
-        started = service.update_status.started_at
-        service = _with_status(service, UpdateStatus.STATE_UPDATING, message, world.now)
-        service.update_status.started_at.CopyFrom(started)
-        decision.groups.append(Group(service.id, update=[service]))
-    plan = Plan.of(service)
-    began = seconds(service.update_status.started_at)
-    touched = {slot.key: first for slot in live if (first := _first_new(service, slot.tasks, began)) is not None}
-    concerned = len(touched.keys() | {slot.key for slot in dirty})
-
-    failed = [first for first in touched.values() if _failed_early(service, first, world, plan.monitor)]
-    if failed and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE and len(failed) / concerned > plan.ratio:
-        decision.groups.append(_give_up(service, plan, failed[0], world.now))
-        return
-
-    busy, last = _busy(touched, plan, world, decision)
-    if not dirty:
-        _finish(service, touched, busy, last, plan, world, decision)
-        return
-    free = (plan.parallelism or concerned) - len(busy)
-    if world.held and state != UpdateStatus.STATE_ROLLBACK_STARTED:
-        free = 0
     resting = {slot.key for slot in at_rest}
-    moving = any(key in busy and not _has_no_room(first) for key, first in touched.items())
-    stuck: list[tuple[Slot, Task]] = []
-    for slot in sorted(dirty, key=_serves):
-        if slot.key not in resting:
-            if not _serves(slot) and slot.key not in busy:
-                free -= 1
-            continue
-        clean = _newest_clean(service, slot, world)
-        if clean is not None:
-            first = touched.get(slot.key)
-            borne = first is not None and _has_failed(first, plan, world, decision)
-            if not plan.start_first or borne or _has_started(clean, plan, world, decision):
-                settled = _settle(service, slot, clean, world)
-                decision.groups += settled
-                moving |= bool(settled)
+    message = f"waits for {world.held}" if world.held else "update in progress"
+    stored = service
+    if not update_status.is_under_way(service) and not update_status.is_paused(service):
+        if not any(_outdated(service, task, world) for slot in dirty for task in slot.live):
+            _drop_doubles(service, [slot for slot in dirty if slot.key in resting], world, decision)
+            return
+        service = update_status.begun(service, message, world.now)
+    elif service.update_status.state == UpdateStatus.STATE_UPDATING and message != service.update_status.message:
+        service = update_status.with_message(service, message, world.now)
+    service = _Step(service, live, dirty, resting, world, decision).take() or service
+    if service is not stored:
+        # Before the tasks: those of an update are never older than its start.
+        decision.groups.insert(0, Group(service.id, update=[service]))
+
+
+class _Step:
+    """One decision about an update that has begun."""
+
+    def __init__(
+        self, service: Service, live: list[Slot], dirty: list[Slot], resting: set[Key], world: World, decision: Decision
+    ) -> None:
+        self.service, self.live, self.dirty, self.resting = service, live, dirty, resting
+        self.world, self.decision = world, decision
+        self.plan = Plan.of(service)
+        self.verdicts = {
+            slot.key: verdict for slot in live if (verdict := judge(service, slot, self.plan, world, decision))
+        }
+        self.busy = {slot.key for slot in live if self._is_busy(slot)}
+
+    def take(self) -> Service | None:
+        """Write what the slots need; returns the service if its update has come to a verdict."""
+        plan, by_user = self.plan, update_status.is_paused(self.service)
+        concerned = len(self.verdicts.keys() | {slot.key for slot in self.dirty})
+        bad = [verdict for verdict in self.verdicts.values() if verdict.is_bad]
+        too_many = bool(bad) and len(bad) / concerned > plan.ratio
+        if too_many and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
+            return None if by_user else self._fail_by(bad[0])
+        if not by_user and self._has_nowhere_to_run():
+            began = seconds(self.service.update_status.started_at)
+            if is_overdue(self.service, began, plan.deadline, self.world, self.decision):
+                return self._fail(f"no node took a task of the new version within {duration(plan.deadline)}")
+            return None
+        to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
+        unproven = any(one.outcome in (Outcome.STARTING, Outcome.WATCHED) for one in self.verdicts.values())
+        if not to_do and not self.busy and not unproven and not by_user:
+            return self._finish(bad)
+        self._advance(to_do, 0 if self._is_held() else (plan.parallelism or len(self.live)) - len(self.busy))
+        self._record_proofs()
+        return None
+
+    def _is_busy(self, slot: Slot) -> bool:
+        """Whether the slot counts against parallelism."""
+        verdict = self.verdicts.get(slot.key)
+        if verdict is None or verdict.outcome is Outcome.LATE:
+            return False
+        task = verdict.task
+        if verdict.outcome is Outcome.STARTING:
+            # If it waits for a node in the place of one that did, too, no running task was lost for it.
+            return not (task.replaces and not task.former_node_id and has_no_room(task) and len(slot.live) == 1)
+        if task.on_trial and serves(task):
+            return True
+        return not self._has_passed(ran_since(task) + self.plan.delay)
+
+    def _has_passed(self, at: float | None) -> bool:
+        if at is not None and at > self.world.now:
+            self.decision.wake(at)
+        return at is not None and at <= self.world.now
+
+    def _is_left_behind(self, slot: Slot) -> bool:
+        """Whether the update goes on without a slot that failed: no new task could take the place of its old one."""
+        verdict = self.verdicts.get(slot.key)
+        if verdict is None or not verdict.is_bad:
+            return False
+        clean = _newest_clean(self.service, slot, self.world)
+        return verdict.outcome is Outcome.LATE or clean is None or has_no_room(clean)
+
+    def _has_nowhere_to_run(self) -> bool:
+        """Whether no node at all takes the new tasks of a global service: then its old ones stay."""
+        is_global = mode_of(self.service.spec) == "global"
+        return is_global and all(_is_excluded(self.service, slot, self.world) for slot in self.live)
+
+    def _advance(self, to_do: list[Slot], free: int) -> None:
+        service, plan, world, decision = self.service, self.plan, self.world, self.decision
+        moving = {
+            slot.key
+            for slot in self.live
+            if slot.key not in self.verdicts
+            and any(task.moves for task in slot.live)
+            and is_changing(service, slot, plan, world, decision)
+        }
+        free -= len(moving)
+        under_way = any(not has_no_room(self.verdicts[key].task) for key in self.busy)
+        stuck: list[tuple[Slot, Task]] = []
+        excluded = {slot.key: slot for slot in to_do if _is_excluded(service, slot, world)}
+        for slot in sorted(to_do, key=lambda slot: (_serves(slot), not has_ended(slot.live[0], world))):
+            if slot.key in excluded:
+                continue
+            if slot.key not in self.resting:
+                free -= not _serves(slot) and slot.key not in self.busy and slot.key not in moving
+                continue
+            clean = _newest_clean(service, slot, world)
+            if clean is None:
+                # A move that has its turn hands it to the update, unless the update is held.
+                if slot.key not in self.busy and free + (slot.key in moving and not self._is_held()) > 0:
+                    free -= slot.key not in moving
+                    decision.groups.append(_replace(service, slot, plan, world))
+                    under_way = True
+            elif pair_of(slot) is not None:
+                continue
+            elif self._may_take_over(slot, clean):
+                decision.groups += _settle(service, slot, clean, world)
+                under_way = True
             elif clean.room_after:
                 stuck.append((slot, clean))
-        elif free > 0 and slot.key not in busy:
-            free -= 1
-            decision.groups.append(_replace(service, slot, plan, world))
-            moving = True
-    if stuck and not moving and not _leaves_room(service, world, decision):
-        # Nothing that is under way will make room for them.
-        decision.groups += [group for slot, clean in stuck for group in _make_room(service, slot, clean, world)]
+        if stuck and not under_way and not _leaves_room(service, world, decision):
+            # Nothing that is under way will make room for them.
+            decision.groups += [group for slot, clean in stuck for group in _make_room(service, slot, clean, world)]
+        if excluded and len(excluded) == len(to_do) and not self.busy:
+            self._retire(list(excluded.values()), free)
+
+    def _is_held(self) -> bool:
+        """Whether no further slot may begin: a user paused the update, or it waits for another service."""
+        going_back = self.service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
+        return update_status.is_paused(self.service) or (bool(self.world.held) and not going_back)
+
+    def _may_take_over(self, slot: Slot, clean: Task) -> bool:
+        """Whether the other tasks of the slot may stop now."""
+        if not any(task.status.state >= TaskState.TASK_STATE_ASSIGNED for task in slot.live if task is not clean):
+            return True
+        if clean.standby or not self.plan.start_first:
+            return standby.has_place(clean)
+        verdict = self.verdicts.get(slot.key)
+        if verdict is not None and verdict.outcome is Outcome.FAILED and not has_no_room(clean):
+            # The failure is borne: the update goes on all the same, once the task has had its time.
+            return self._has_passed(ran_since(verdict.task) + self.plan.trial)
+        if serves(clean) and not clean.on_trial:
+            # A rollback: it never stopped serving.
+            return True
+        heard = is_heard(self.world.node(clean.node_id))
+        return self._has_passed(started_at(clean, self.plan.trial)) and heard
+
+    def _retire(self, slots: list[Slot], free: int) -> None:
+        """Stop a global service's tasks on the nodes that its new constraints exclude, last, at the update's pace."""
+        service, world = self.service, self.world
+        began = seconds(service.update_status.started_at)
+        keys = {slot.key for slot in self.live}
+        for task in world.tables.tasks.by("service", service.id):
+            if task.interrupted and task.node_id not in keys and seconds(task.meta.updated_at) >= began:
+                gone = is_gone(task, world.node(task.node_id))
+                free -= not gone or not self._has_passed(stopped_at(task) + self.plan.delay)
+        if any(one.outcome is Outcome.WATCHED for one in self.verdicts.values()):
+            return
+        why = "its node does not fulfil the service's new constraints"
+        for slot in [slot for slot in slots if slot.key in self.resting][: max(0, free)]:
+            self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
+
+    def _record_proofs(self) -> None:
+        """Note in running tasks that they have proven themselves: that stays true if their node is lost."""
+        written = {thing.id for group in self.decision.groups for thing in group.update}
+        for verdict in self.verdicts.values():
+            task = verdict.task
+            if verdict.outcome is not Outcome.PROVEN or task.proven or is_terminal(task):
+                continue
+            if task.id in written:
+                self.decision.wake(self.world.now)
+                continue
+            proven = wanted(task, task.desired_state, self.world.now)
+            proven.proven = True
+            self.decision.groups.append(Group(self.service.id, update=[proven]))
+
+    def _finish(self, bad: list[Verdict]) -> Service:
+        """No slot is left to do. Failures that were borne still must not add up to a false "completed"."""
+        service, world = self.service, self.world
+        if self.dirty:
+            return self._fail_by(self.verdicts[self.dirty[0].key])
+        current = (task for slot in self.live for task in slot.live)
+        ran = len(bad) < len(self.verdicts) or any(has_proven_itself(service, one, self.plan, world) for one in current)
+        if bad and not ran:
+            return self._fail_by(bad[0])
+        remark = f", though {len(bad)} of {len(self.verdicts)} new tasks failed" if bad else ""
+        return update_status.completed(service, world.now, remark)
+
+    def _fail_by(self, verdict: Verdict) -> Service:
+        failure, task_id = in_words(verdict, self.plan, self.world), verdict.task.id
+        if verdict.outcome is Outcome.LATE:
+            return self._fail(failure, task_id)
+        return self._fail(failure, task_id, f"due to failure or early termination of task {task_id}")
+
+    def _fail(self, failure: str, task_id: str = "", because: str = "") -> Service:
+        because = because or f"at its deadline: {failure}"
+        roll_back = self.plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK
+        return update_status.failed(self.service, because, failure, task_id, self.world.now, roll_back=roll_back)
 
 
 def _outdated(service: Service, task: Task, world: World) -> bool:
@@ -147,115 +254,47 @@ def _outdated(service: Service, task: Task, world: World) -> bool:
 
 
 def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
-    return len(slot.live) > 1 or _outdated(service, slot.live[0], world)
+    if len(slot.live) > 1 and pair_of(slot) is None:
+        return True
+    return any(_outdated(service, task, world) for task in slot.live)
 
 
-def is_under_way(service: Service) -> bool:
-    """Whether an update, or a rollback, is in progress."""
-    return service.update_status.state in _IN_PROGRESS
+def _is_away(slot: Slot, world: World) -> bool:
+    """Whether it is a global service's slot on a node that is down: it is updated when that returns."""
+    node = world.node(slot.key) if isinstance(slot.key, str) else None
+    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
 
 
-def witness(service: Service, slot: Iterable[Task]) -> Task | None:
-    """The first task that the update in progress made, of a slot's (oldest first): it says how the slot went."""
-    return _first_new(service, slot, seconds(service.update_status.started_at)) if is_under_way(service) else None
-
-
-def _first_new(service: Service, slot: Iterable[Task], began: float) -> Task | None:
-    for task in slot:
-        if task.spec_version == service.spec_version and seconds(task.meta.created_at) >= began:
-            return task
-    return None
-
-
-def _failed_early(service: Service, task: Task, world: World, monitor: float) -> bool:
-    """Whether a new task ended by itself before it had run for `monitor` seconds."""
-    if not is_terminal(task) or task.status.state in _NOT_BY_ITSELF or has_done_its_work(service, task):
-        return False
-    since = world.running_since.get(task.id)
-    return since is None or stopped_at(task) - since <= monitor
-
-
-def _reached(task: Task, world: World) -> float | None:
-    """When a new task ran or ended, or None while it is still on its way."""
-    if task.status.state < TaskState.TASK_STATE_RUNNING:
-        return None if task.desired_state <= TaskState.TASK_STATE_RUNNING else seconds(task.meta.updated_at)
-    return ran_since(task, world)
-
-
-def _has_started(task: Task, plan: Plan, world: World, decision: Decision) -> bool:
-    at = started_at(task, world, plan.trial)
-    if at is not None and at > world.now:
-        decision.wake(at)
-    return at is not None and at <= world.now
-
-
-def _has_failed(first: Task, plan: Plan, world: World, decision: Decision) -> bool:
-    """Whether a slot's first new task had its time and failed. Where that is borne, the update goes on all the same."""
-    if not is_terminal(first) or first.status.state in _NOT_BY_ITSELF:
-        return False
-    over = ran_since(first, world) + plan.trial
-    if over > world.now:
-        decision.wake(over)
-    return over <= world.now
-
-
-def _busy(touched: dict[int | str, Task], plan: Plan, world: World, decision: Decision) -> tuple[set[int | str], float]:
-    """The slots that count against parallelism, and when the last slot got there."""
-    busy: set[int | str] = set()
-    last = 0.0
-    for key, first in touched.items():
-        reached = _reached(first, world)
-        if reached is None:
-            if not _replaced_unassigned(first, world):
-                busy.add(key)
-            continue
-        last = max(last, reached)
-        if plan.start_first and not is_terminal(first) and not _has_started(first, plan, world, decision):
-            # The old one runs beside it: the slot is not done.
-            busy.add(key)
-        if reached + plan.delay > world.now:
-            busy.add(key)
-            decision.wake(reached + plan.delay)
-    return busy, last
-
-
-def _replaced_unassigned(first: Task, world: World) -> bool:
-    """Whether a new task replaced one that waited for a node: no running task was lost, so the update need not wait."""
-    old = world.tables.tasks.get(first.replaces) if first.replaces else None
-    return old is not None and not old.node_id and first.status.state == TaskState.TASK_STATE_PENDING
+def _is_excluded(service: Service, slot: Slot, world: World) -> bool:
+    """Whether it is a global service's slot on a node that the service's present constraints exclude."""
+    node = world.node(slot.key) if isinstance(slot.key, str) else None
+    return node is not None and not node_fits(service.spec.task.placement.constraints, node)
 
 
 def _serves(slot: Slot) -> bool:
     """Whether the slot has a running task; if not, an update that was superseded may have been at work there."""
-    return any(task.status.state == task.desired_state == TaskState.TASK_STATE_RUNNING for task in slot.live)
+    return any(map(serves, slot.live))
 
 
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:
-    clean = [
-        task
-        for task in slot.live
-        if not _outdated(service, task, world) and task.desired_state <= TaskState.TASK_STATE_RUNNING
-    ]
-    return max(clean, key=lambda task: (task.desired_state, task.status.state), default=None)
+    clean = [task for task in slot.live if not _outdated(service, task, world) and task.desired_state <= _RUNNING]
+    return max(clean, key=lambda task: (task.desired_state, task.status.state, not task.on_trial), default=None)
 
 
 def _settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
     """The slot has what it needs: let the others go."""
     others = [task for task in slot.live if task is not clean]
     why = f"replaced by {short(clean.id)}, which is up to date"
-    groups = drop(service, others, TaskState.TASK_STATE_SHUTDOWN, world, why, UPDATE)
-    if clean.desired_state == TaskState.TASK_STATE_READY and not clean.replaces and others:
-        waiting = wanted(clean, TaskState.TASK_STATE_READY, world.now)
-        waiting.replaces = others[0].id
-        groups.append(Group(service.id, update=[waiting]))
-    if clean.on_trial:
-        # Visitors change over from the old task to the new one in one transaction.
-        return [Group(service.id, update=[trusted(clean, world.now), *(one for each in groups for one in each.update)])]
-    return groups
+    group = standby.hand_over(service, clean, others, world, why, UPDATE)
+    return [group] if group.update else []
 
 
-def _has_no_room(task: Task) -> bool:
-    return task.status.state == TaskState.TASK_STATE_PENDING and bool(task.status.error)
+def _withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
+    """The update has failed: give up new tasks that still wait beside an old one."""
+    waiting = [task for task in slot.live if not task.moves and (task.standby or (task.on_trial and has_no_room(task)))]
+    if len(waiting) == len(slot.live):
+        return []
+    return drop(service, waiting, _SHUTDOWN, world, "its update has failed", UPDATE)
 
 
 def _leaves_room(service: Service, world: World, decision: Decision) -> bool:
@@ -284,86 +323,38 @@ def _make_room(service: Service, slot: Slot, clean: Task, world: World) -> list[
     first = f"has {short(old.id)} stop first: only {name} can take it, and not beside that one"
     waiting = wanted(clean, clean.desired_state, world.now, first, UPDATE)
     waiting.on_trial = False
-    stopped = wanted(old, TaskState.TASK_STATE_SHUTDOWN, world.now, why, UPDATE)
-    return [Group(service.id, update=[stopped, waiting])]
+    waiting.released_at.CopyFrom(timestamp(world.now))
+    return [Group(service.id, update=[wanted(old, _SHUTDOWN, world.now, why, UPDATE), waiting])]
 
 
 def _replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
-    old = max(slot.live, key=lambda task: task.status.state if not is_terminal(task) else -1)
+    old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
     node_id = old.node_id if isinstance(slot.key, str) else ""
-    desired = TaskState.TASK_STATE_RUNNING if plan.start_first else TaskState.TASK_STATE_READY
     order = "start-first" if plan.start_first else "stop-first"
     versions = f"spec version {old.spec_version.index} → {service.spec_version.index}"
-    new = fresh(service, slot.key, world, desired, node_id, f"replaces {short(old.id)}: {versions}, {order}", UPDATE)
-    new.replaces = old.id
-    new.on_trial = plan.start_first and old.status.state == TaskState.TASK_STATE_RUNNING
+    why = f"replaces {short(old.id)}: {versions}, {order}"
+    new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
+    succeed(new, old)
+    # Only a task that serves, or is about to, is worth keeping meanwhile.
+    worth_keeping = old.desired_state == _RUNNING and old.status.state >= TaskState.TASK_STATE_ASSIGNED
+    new.on_trial = plan.start_first and serves(old)
+    new.standby = not plan.start_first and worth_keeping and standby.is_known_to_all(world)
+    kept = old if new.standby or (plan.start_first and worth_keeping) else None
     group = Group(service.id, create=[new])
     group.update += [
-        wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, f"replaced by {short(new.id)}: {versions}", UPDATE)
+        wanted(task, _SHUTDOWN, world.now, f"replaced by {short(new.id)}: {versions}", UPDATE)
         for task in slot.live
-        if task.desired_state < TaskState.TASK_STATE_SHUTDOWN
-        # Start-first keeps a task that can serve clients: not one without a node, nor one that an earlier update had
-        # begun.
-        and (not plan.start_first or task is not old or task.status.state < TaskState.TASK_STATE_ASSIGNED)
+        if task.desired_state < _SHUTDOWN and task is not kept
     ]
     return group
 
 
-def _drop_doubles(service: Service, dirty: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
+def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: Decision) -> None:
     """Two up-to-date tasks in one slot (a commit that was thought lost): keep the one that is furthest."""
-    resting = {slot.key for slot in at_rest}
-    for slot in dirty:
+    for slot in slots:
         clean = _newest_clean(service, slot, world)
-        if clean is not None and slot.key in resting:
+        if clean is not None:
             others = [task for task in slot.live if task is not clean]
-            why = f"one too many: {short(clean.id)} is in its slot"
-            decision.groups += drop(service, others, TaskState.TASK_STATE_SHUTDOWN, world, why)
-
-
-def _finish(
-    service: Service, touched: dict[int | str, Task], busy: set[int | str], last: float, plan: Plan, world: World,
-    decision: Decision,
-) -> None:  # fmt: skip
-    if busy or any(_reached(first, world) is None for first in touched.values()):
-        return
-    done = last + plan.monitor if touched else world.now
-    if done > world.now:
-        decision.wake(done)
-        return
-    if service.update_status.state == UpdateStatus.STATE_UPDATING:
-        completed = _with_status(service, UpdateStatus.STATE_COMPLETED, "update completed", world.now)
-    else:
-        completed = _with_status(service, UpdateStatus.STATE_ROLLBACK_COMPLETED, "rollback completed", world.now)
-    decision.groups.append(Group(service.id, update=[completed]))
-
-
-def _give_up(service: Service, plan: Plan, failed: Task, now: float) -> Group:
-    because = f"due to failure or early termination of task {failed.id}"
-    rolling_back = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
-    if rolling_back:
-        changed = _with_status(service, UpdateStatus.STATE_ROLLBACK_PAUSED, f"rollback paused {because}", now)
-    elif plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK and service.HasField("previous_spec"):
-        changed = _with_status(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
-        changed.spec.CopyFrom(service.previous_spec)
-        changed.spec_version.CopyFrom(service.previous_spec_version)
-        changed.ClearField("previous_spec")
-        changed.ClearField("previous_spec_version")
-    else:
-        changed = _with_status(service, UpdateStatus.STATE_PAUSED, f"update paused {because}", now)
-    return Group(service.id, update=[changed])
-
-
-def _with_status(service: Service, state: "UpdateStatus.State.ValueType", message: str, now: float) -> Service:
-    changed = Service()
-    changed.CopyFrom(service)
-    status = changed.update_status
-    status.state = state
-    status.message = message
-    note(changed, UPDATE, message, now)
-    if state in _IN_PROGRESS:
-        status.started_at.CopyFrom(timestamp(now))
-    if state in (UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_ROLLBACK_COMPLETED):
-        status.completed_at.CopyFrom(timestamp(now))
-    else:
-        status.ClearField("completed_at")
-    return changed
+            decision.groups += drop(
+                service, others, _SHUTDOWN, world, f"one too many: {short(clean.id)} is in its slot"
+            )

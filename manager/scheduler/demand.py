@@ -44,6 +44,8 @@ class Demand:
     volumes: tuple[str, ...] = ()
     # Network devices through which its networks are in the LAN.
     devices: tuple[str, ...] = ()
+    # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.
+    despite_pressure: bool = False
 
     @classmethod
     def of(
@@ -83,8 +85,11 @@ def fills_nodes(spec: TaskSpec) -> bool:
 
 def bound_volumes(task: Task) -> tuple[str, ...]:
     """The volumes that a task follows. A task whose node is fixed (of a global service) follows none."""
-    if task.node_id:
-        return ()
+    return () if task.node_id else followed_volumes(task)
+
+
+def followed_volumes(task: Task) -> tuple[str, ...]:
+    """The names of a task's volumes with node affinity."""
     return tuple(_expanded(one.source, task) for one in task.spec.container.mounts if one.volume_node_affinity)
 
 

@@ -8,7 +8,7 @@ those of CSI, ours about local ones with affinity. The last one is for networks 
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet, affinity_fits, missing_devices
@@ -117,7 +117,7 @@ def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 FILTERS = (
     Filter(
         "ready",
-        lambda demand, info, nodes: info.ready,
+        lambda demand, info, nodes: info.available if demand.despite_pressure else info.ready,
         "1 node not available for new tasks",
         "{n} nodes not available for new tasks",
         _why_not_ready,
@@ -191,18 +191,18 @@ def refusals(demand: Demand, info: NodeInfo, nodes: NodeSet) -> list[Filter]:
     return [one for one in FILTERS if not one.passes(demand, info, nodes)]
 
 
-def fits_after(old: Task, demand: Demand, nodes: NodeSet, fixed: bool) -> bool:
+def fits_after(old: Task, demand: Demand, nodes: NodeSet, stops_first: bool) -> bool:
     """Whether a task that no node can take now could have the node of `old`, if that one stopped.
 
-    Want of CPU and memory does not count, unless the task's node is `fixed`: there may be more of both elsewhere soon.
+    Want of CPU and memory counts only if `old` `stops_first` anyway: there may be more of both elsewhere soon.
     """
     info = nodes.nodes.get(old.node_id)
     if info is None or not nodes.holds(old.id):
         return False
-    if not fixed and (info.cpu < demand.cpu or info.memory < demand.memory):
+    if not stops_first and (info.cpu < demand.cpu or info.memory < demand.memory):
         return False
     with nodes.without(old.id):
-        return first_refusal(demand, info, nodes) is None
+        return first_refusal(replace(demand, despite_pressure=True), info, nodes) is None
 
 
 def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:

@@ -9,6 +9,7 @@ without a suitable node wait until a node changes or something becomes free. Dec
 import asyncio
 import time
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from itertools import islice
 from random import Random
 
@@ -19,10 +20,10 @@ from flota.base.background import TaskGroup
 from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
-from flota.manager.scheduler.filters import fits_after
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
+from flota.manager.scheduler.successions import Successions, waits_for_addresses
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
@@ -57,6 +58,7 @@ class Scheduler(WatchLoop):
         self._nodes = NodeSet()
         self._placement = Placement(self._nodes, self._rng)
         self._affinities = Affinities(self._nodes)
+        self._successions = Successions(self._nodes, self._store)
         # Tasks to place now, and tasks for which there was no node; by id, oldest first.
         self._waiting: dict[str, Task] = {}
         self._stuck: dict[str, Task] = {}
@@ -100,9 +102,10 @@ class Scheduler(WatchLoop):
 
     def _note_task(self, task: Task, old: object) -> None:
         state = task.status.state
-        if state == TaskState.TASK_STATE_PENDING and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
-            known = self._stuck.get(task.id)
-            if known is not None:
+        asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._store)
+        if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
+            known = self._stuck.pop(task.id, None)
+            if known is not None and known.status.state == state:
                 # Our own explanation came back, or what is wanted of it changed: neither finds it a node.
                 self._stuck[task.id] = task
             else:
@@ -187,10 +190,22 @@ class Scheduler(WatchLoop):
         groups: dict[tuple[str, int, tuple[str, ...]], Group] = {}
         cluster = self._store.cluster
         strategy = cluster.spec.strategy if cluster is not None else SPREAD
-        for task in tasks:
+        by_id = {task.id: task for task in tasks}
+        for task in by_id.values():
+            if task.room_after and task.status.state == TaskState.TASK_STATE_PENDING:
+                # A task was stopped to make room for it: before others can take that.
+                self._place_on_former_node(task, outcome)
+        served = {task_id for task_id, *_ in outcome.placed}
+        for task in by_id.values():
+            if task.id in served:
+                continue
+            if task.status.state == TaskState.TASK_STATE_NEW:
+                outcome.unplaced.append((task.id, ""))
+                continue
             if task.node_id:
                 demand = self._demand_of(task, strategy)
-                self._placement.place_on(task.id, demand, task.node_id, outcome)
+                adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration")
+                self._placement.place_on(task.id, replace(demand, despite_pressure=adds_nothing), task.node_id, outcome)
                 continue
             key = (task.service_id or task.id, task.spec_version.index, bound_volumes(task))
             group = groups.get(key)
@@ -199,8 +214,20 @@ class Scheduler(WatchLoop):
             group.task_ids.append(task.id)
         placed = self._placement.place(groups.values(), now)
         outcome.placed += placed.placed
-        outcome.unplaced += placed.unplaced
+        for task_id, why in placed.unplaced:
+            if not self._place_on_former_node(by_id[task_id], outcome):
+                outcome.unplaced.append((task_id, why))
         return outcome
+
+    def _place_on_former_node(self, task: Task, outcome: Outcome) -> bool:
+        """Give a task the node of the one whose place it takes, even under pressure, if it fits there otherwise."""
+        info = self._nodes.nodes.get(task.former_node_id)
+        if info is None or task.moves or not (task.room_after or info.node.description.pressures):
+            return False
+        attempt = Outcome()
+        self._placement.place_on(task.id, replace(self._demand_of(task), despite_pressure=True), info.id, attempt)
+        outcome.placed += attempt.placed
+        return bool(attempt.placed)
 
     def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
         return self._affinities.of(task, Demand.of(task, strategy, self._store.networks.get))
@@ -300,37 +327,31 @@ class Scheduler(WatchLoop):
         # Its commit may have been applied after all: then it is accounted for, not placed again.
         self._note_task(stored, None)
 
-    def _room_after(self, task: Task) -> str:
-        """The task that `task` is to replace (start-first), if it has to stop before `task` can have a node."""
-        old = self._store.tasks.get(task.replaces) if task.replaces and not task.moves else None
-        if old is None or old.desired_state > _WANTED:
-            return ""
-        demand = self._demand_of(task)
-        return old.id if fits_after(old, demand, self._nodes, fixed=bool(task.node_id)) else ""
-
     async def _explain(self, unplaced: list[tuple[str, str]], tasks: dict[str, Task], turn: asyncio.Semaphore) -> bool:
         """Tell people why tasks wait. A message that stands already is not written again."""
         for task_id, _ in unplaced:
             self._stuck[task_id] = tasks[task_id]
         DECISIONS.labels("no_node").inc(len(unplaced))
-        news = [
-            (task_id, why, after)
-            for task_id, why in unplaced
-            if (after := self._room_after(tasks[task_id])) != tasks[task_id].room_after
-            or tasks[task_id].status.message != why
-        ]
+        news = []
+        for task_id, why in sorted(unplaced, key=lambda one: not tasks[one[0]].room_after):
+            task = tasks[task_id]
+            after, why = self._successions.outlook(task, why, self._demand_of)
+            if after != task.room_after or task.status.error != why:
+                news.append((task_id, task.status.state, why, after))
 
         for start in range(0, len(news), _TASKS_PER_TRANSACTION):
             pack = news[start : start + _TASKS_PER_TRANSACTION]
 
-            def change(tx: Transaction, pack: list[tuple[str, str, str]] = pack) -> None:
-                for task_id, why, after in pack:
+            def change(tx: Transaction, pack: list[tuple[str, TaskState.ValueType, str, str]] = pack) -> None:
+                for task_id, state, why, after in pack:
                     stored = tx.tasks.get(task_id)
-                    if stored is None or stored.status.state != TaskState.TASK_STATE_PENDING:
+                    if stored is None or stored.status.state != state:
                         continue
                     explained = Task()
                     explained.CopyFrom(stored)
-                    explained.status.message = explained.status.error = why
+                    explained.status.error = why
+                    if state == TaskState.TASK_STATE_PENDING:
+                        explained.status.message = why
                     explained.room_after = after
                     tx.update(explained)
 

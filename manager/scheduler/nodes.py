@@ -43,7 +43,20 @@ class Held:
 class NodeInfo:
     """One node as the scheduler sees it. CPU (billionths) and memory (bytes) are what is free."""
 
-    __slots__ = ("active", "cpu", "failures", "generic", "id", "memory", "node", "offered", "ports", "ready", "version")
+    __slots__ = (
+        "active",
+        "available",
+        "cpu",
+        "failures",
+        "generic",
+        "id",
+        "memory",
+        "node",
+        "offered",
+        "ports",
+        "ready",
+        "version",
+    )
 
     def __init__(self, node: Node) -> None:
         self.id = node.id
@@ -61,12 +74,12 @@ class NodeInfo:
         """Take over what the node now says of itself; `held` is what its tasks hold."""
         self.node = node
         self.version = node.meta.version.index
-        self.ready = (
+        self.available = (
             node.status.state == NodeState.NODE_STATE_READY
             and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
-            # It keeps what it has; more would hurt that, too.
-            and not node.description.pressures
         )
+        # Under pressure it keeps what it has; more would hurt that, too.
+        self.ready = self.available and not node.description.pressures
         resources = node.description.resources
         self.cpu = resources.nano_cpus
         self.memory = resources.memory_bytes

@@ -63,6 +63,7 @@ _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
 _SIGNAL = ConfigChange.CONFIG_CHANGE_SIGNAL
+_LOST = "the container is gone: the node lost it, or was started anew"
 _REMOVE = TaskState.TASK_STATE_REMOVE
 _HEALTHY, _UNHEALTHY = ContainerHealth.STATE_HEALTHY, ContainerHealth.STATE_UNHEALTHY
 
@@ -181,7 +182,7 @@ class Controller:
         try:
             if not self._ends:
                 if self._stage is None:
-                    return Outcome(FAILED, "failed", "the container is gone: the node lost it, or was started anew")
+                    return Outcome(FAILED, "failed", _LOST)
                 self._stepping = asyncio.current_task()
                 return await self._follow_transitions(self._stage)
         except asyncio.CancelledError:
@@ -435,6 +436,7 @@ class Controller:
             return
         now = time.time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
+        status.lost = error == _LOST
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:
             status.container.container_id = container_id(self.id)

@@ -705,6 +705,42 @@ class ServiceHistory(_message.Message):
 Global___ServiceHistory: _TypeAlias = ServiceHistory  # noqa: Y015
 
 @_typing.final
+class Restarts(_message.Message):
+    """A slot's failures, handed from each task to its successor, so that they do not depend on the history that is kept."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
+    SHORT_RUNS_FIELD_NUMBER: _builtins.int
+    BACKOFF_FIELD_NUMBER: _builtins.int
+    attempts: _builtins.int
+    """Restarts after failures at this spec version."""
+    short_runs: _builtins.int
+    """Tasks in a row that ended soon after their start."""
+    backoff: _builtins.bool
+    """The task waits longer than the restart delay because of these (a crash loop)."""
+    @_builtins.property
+    def recent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """When they were (Unix seconds), as far as the restart policy's window needs them."""
+
+    def __init__(
+        self,
+        *,
+        attempts: _builtins.int = ...,
+        recent: _abc.Iterable[_builtins.float] | None = ...,
+        short_runs: _builtins.int = ...,
+        backoff: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "backoff", b"backoff", "recent", b"recent", "short_runs", b"short_runs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Restarts: _TypeAlias = Restarts  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
     """Task is one try to run one container on one node. It is never moved and never restarted: its slot gets a new one."""
 
@@ -733,6 +769,14 @@ class Task(_message.Message):
     ROOM_AFTER_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
     ON_TRIAL_FIELD_NUMBER: _builtins.int
+    RUNNING_SINCE_FIELD_NUMBER: _builtins.int
+    RUNNING_SINCE_ON_NODE_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
+    RELEASED_AT_FIELD_NUMBER: _builtins.int
+    INTERRUPTED_FIELD_NUMBER: _builtins.int
+    PROVEN_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    FORMER_NODE_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -744,15 +788,23 @@ class Task(_message.Message):
     replaces: _builtins.str
     """The task whose place in the slot it takes. While it is wanted READY it waits for that one to stop."""
     moves: _builtins.bool
-    """The task it replaces is to run until this one does (a move: a drain that starts first, a rebalance)."""
+    """It takes the place of a running task on another node (a drain, an eviction, a rebalance)."""
     attachment_of: _builtins.str
     """The task runs nothing: it is the place on networks of this container of its node, which belongs to no service."""
     room_after: _builtins.str
     """While it waits for a node: it could have that of this task, which it replaces, if that one had stopped."""
     evicted: _builtins.str
-    """Why it has to leave its node, which fulfils its constraints no longer: once it has stopped it is REJECTED."""
+    """Why it has to leave its node, which fulfils its constraints no longer. Once it has stopped it is REJECTED."""
     on_trial: _builtins.bool
     """It runs beside the task whose place it takes, which still has all the visitors: it has to show first that it holds."""
+    standby: _builtins.bool
+    """It is wanted READY while the task that it replaces runs on: that one stays until this one has a node."""
+    interrupted: _builtins.bool
+    """It was told to stop before it had ended: however it ends, its program has not failed."""
+    proven: _builtins.bool
+    """It ran for the monitor time of the update that made it."""
+    former_node_id: _builtins.str
+    """The node of the task whose place it takes: pressure does not keep it from there."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -787,6 +839,20 @@ class Task(_message.Message):
     def decisions(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Decision]:
         """Why it was made, why it is where it is, why it goes: oldest first."""
 
+    @_builtins.property
+    def running_since(self) -> _timestamp_pb2.Timestamp:
+        """When the managers learned that it runs, and when its node saw that. Unset = it never ran, or an older release saw it."""
+
+    @_builtins.property
+    def running_since_on_node(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def released_at(self) -> _timestamp_pb2.Timestamp:
+        """When it was last let go on after waiting for another task; an update's deadline counts from then."""
+
+    @_builtins.property
+    def restarts(self) -> Global___Restarts:
+        """The failures in its slot before it."""
+
     def __init__(
         self,
         *,
@@ -813,10 +879,18 @@ class Task(_message.Message):
         room_after: _builtins.str = ...,
         evicted: _builtins.str = ...,
         on_trial: _builtins.bool = ...,
+        running_since: _timestamp_pb2.Timestamp | None = ...,
+        running_since_on_node: _timestamp_pb2.Timestamp | None = ...,
+        standby: _builtins.bool = ...,
+        released_at: _timestamp_pb2.Timestamp | None = ...,
+        interrupted: _builtins.bool = ...,
+        proven: _builtins.bool = ...,
+        restarts: Global___Restarts | None = ...,
+        former_node_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "service_annotations", b"service_annotations", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "id", b"id", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "replaces", b"replaces", "room_after", b"room_after", "service_annotations", b"service_annotations", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "former_node_id", b"former_node_id", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

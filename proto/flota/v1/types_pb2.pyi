@@ -595,6 +595,7 @@ class UpdateConfig(_message.Message):
     MONITOR_FIELD_NUMBER: _builtins.int
     MAX_FAILURE_RATIO_FIELD_NUMBER: _builtins.int
     ORDER_FIELD_NUMBER: _builtins.int
+    DEADLINE_FIELD_NUMBER: _builtins.int
     parallelism: _builtins.int
     """Slots updated at the same time; 0 = all. A user who says nothing gets 1 (the control API fills it in)."""
     failure_action: Global___UpdateConfig.FailureAction.ValueType
@@ -607,6 +608,12 @@ class UpdateConfig(_message.Message):
     def monitor(self) -> _duration_pb2.Duration:
         """How long after its start a task's failure counts against the update; unset = 5 s."""
 
+    @_builtins.property
+    def deadline(self) -> _duration_pb2.Duration:
+        """A slot whose new task finds no node, or does not start, within this time has failed. Unset = 10 minutes plus the
+        health check's start period; 0 = no limit.
+        """
+
     def __init__(
         self,
         *,
@@ -616,10 +623,11 @@ class UpdateConfig(_message.Message):
         monitor: _duration_pb2.Duration | None = ...,
         max_failure_ratio: _builtins.float = ...,
         order: Global___UpdateConfig.Order.ValueType = ...,
+        deadline: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "monitor", b"monitor"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "delay", b"delay", "monitor", b"monitor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "failure_action", b"failure_action", "max_failure_ratio", b"max_failure_ratio", "monitor", b"monitor", "order", b"order", "parallelism", b"parallelism"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deadline", b"deadline", "delay", b"delay", "failure_action", b"failure_action", "max_failure_ratio", b"max_failure_ratio", "monitor", b"monitor", "order", b"order", "parallelism", b"parallelism"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -656,13 +664,31 @@ class UpdateStatus(_message.Message):
     STARTED_AT_FIELD_NUMBER: _builtins.int
     COMPLETED_AT_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    FAILURE_FIELD_NUMBER: _builtins.int
+    FAILED_TASK_ID_FIELD_NUMBER: _builtins.int
+    PAUSED_BY_USER_FIELD_NUMBER: _builtins.int
+    RESUMED_AT_FIELD_NUMBER: _builtins.int
+    RETRIED_AT_FIELD_NUMBER: _builtins.int
     state: Global___UpdateStatus.State.ValueType
     message: _builtins.str
     """For people: why it is paused, what it rolls back."""
+    failure: _builtins.str
+    """For people: why it failed, and the task that did, if one did. Both outlast the rollback that follows."""
+    failed_task_id: _builtins.str
+    paused_by_user: _builtins.bool
+    """It is paused by `service pause`, not by a failure."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def completed_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def resumed_at(self) -> _timestamp_pb2.Timestamp:
+        """When it was last resumed: deadlines count from then."""
+
+    @_builtins.property
+    def retried_at(self) -> _timestamp_pb2.Timestamp:
+        """When it was last resumed after a failure: tasks that failed before do not count again."""
+
     def __init__(
         self,
         *,
@@ -670,10 +696,15 @@ class UpdateStatus(_message.Message):
         started_at: _timestamp_pb2.Timestamp | None = ...,
         completed_at: _timestamp_pb2.Timestamp | None = ...,
         message: _builtins.str = ...,
+        failure: _builtins.str = ...,
+        failed_task_id: _builtins.str = ...,
+        paused_by_user: _builtins.bool = ...,
+        resumed_at: _timestamp_pb2.Timestamp | None = ...,
+        retried_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "message", b"message", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "message", b"message", "paused_by_user", b"paused_by_user", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1731,6 +1762,7 @@ class TaskStatus(_message.Message):
     APPLIED_AT_FIELD_NUMBER: _builtins.int
     APPLIED_BY_FIELD_NUMBER: _builtins.int
     UNREADY_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
     """For people: what is going on."""
@@ -1739,6 +1771,8 @@ class TaskStatus(_message.Message):
     applied_by: _builtins.str
     unready: _builtins.bool
     """It runs, but its health check fails: no connections are sent to it (HealthConfig.ACTION_UNREADY)."""
+    lost: _builtins.bool
+    """Its container went with its machine (a reboot, say): the program has not failed."""
     @_builtins.property
     def timestamp(self) -> _timestamp_pb2.Timestamp:
         """When the worker (or the manager that moved the task) saw this."""
@@ -1763,10 +1797,11 @@ class TaskStatus(_message.Message):
         applied_at: _timestamp_pb2.Timestamp | None = ...,
         applied_by: _builtins.str = ...,
         unready: _builtins.bool = ...,
+        lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "container", b"container", "error", b"error", "message", b"message", "ports", b"ports", "state", b"state", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

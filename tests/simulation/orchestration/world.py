@@ -14,6 +14,8 @@ from random import Random
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
 from flota.manager.store import Store, Transaction
+from flota.manager.task_status import note_start
+from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -163,6 +165,7 @@ class Agent:
             now = timestamp(self.world.clock.now())
             reported.status.timestamp.CopyFrom(now)
             reported.status.applied_at.CopyFrom(now)
+            note_start(stored, reported)
             tx.update(reported)
 
         await self.world.store.update(change)
@@ -254,7 +257,7 @@ class World:
 
     def _cluster(self) -> Cluster:
         self._agent_tasks: list[asyncio.Task[None]] = []
-        cluster = Cluster(id=new_id(self.rng))
+        cluster = Cluster(id=new_id(self.rng), feature_level=LEVEL)
         cluster.spec.annotations.name = "default"
         return cluster
 

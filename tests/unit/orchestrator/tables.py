@@ -7,6 +7,7 @@ from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.store.schema import KINDS
 from flota.manager.store.tables import Table
+from flota.manager.task_status import note_start
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
@@ -33,7 +34,6 @@ class Tables:
         self.histories: Table[ServiceHistory] = Table(KINDS["service_history"])
         self.now = 1000.0
         self.version = 1
-        self.running_since: dict[str, float] = {}
         self._rng = Random(1)
 
     def node(
@@ -93,9 +93,11 @@ class Tables:
             setattr(task, name, value)
         self._stamp(task)
         task.meta.created_at.CopyFrom(timestamp(self.now - age))
-        self.tasks.put(task)
+        task.status.timestamp.CopyFrom(task.status.applied_at)
         if state >= RUNNING:
-            self.running_since[task.id] = self.now - age
+            task.running_since.CopyFrom(timestamp(self.now - age))
+            task.running_since_on_node.CopyFrom(task.running_since)
+        self.tasks.put(task)
         return task
 
     def turn(self, task: Task, state: "TaskState.ValueType") -> None:
@@ -104,9 +106,9 @@ class Tables:
         changed.CopyFrom(self.get(task))
         changed.status.state = state
         changed.status.applied_at.CopyFrom(timestamp(self.now))
+        changed.status.timestamp.CopyFrom(timestamp(self.now))
+        note_start(self.get(task), changed)
         self.tasks.put(changed)
-        if state == RUNNING:
-            self.running_since[task.id] = self.now
 
     def get(self, task: Task) -> Task:
         """The task as it is now."""
@@ -121,7 +123,7 @@ class Tables:
 
     def decide(self, service: str = "web") -> Decision:
         """Decide for a service, and carry it out."""
-        decision = decide(service, World(self, self.now, self._rng, self.running_since))
+        decision = decide(service, World(self, self.now, self._rng))
         for group in decision.groups:
             for task in group.create:
                 self._stamp(task)

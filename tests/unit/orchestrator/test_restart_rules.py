@@ -71,8 +71,8 @@ def test_no_delay_for_a_drained_node_nor_for_one_that_is_down() -> None:
         tables.task(1)
         tables.node("n1", state, availability)
         tables.decide()
-        [new] = tables.wanted()
-        assert seconds(new.not_before) == tables.now
+        assert seconds(tables.wanted()[-1].not_before) <= tables.now
+        assert len(tables.tasks) == 2
 
 
 @pytest.mark.parametrize("grace", [None, 0, 90, 3600])
@@ -83,8 +83,9 @@ def test_a_successor_waits_for_its_predecessors_own_grace_and_not_longer_than_a_
         old.spec.container.stop_grace_period.FromSeconds(grace)
     tables.node("n1", availability=NodeAvailability.NODE_AVAILABILITY_DRAIN)
     tables.decide()
-    [new] = tables.wanted()
+    [new] = [task for task in tables.wanted() if task.id != old.id]
     tables.turn(new, READY)
+    tables.decide()
     assert tables.decide().wake_at == tables.now + (10 if grace is None else grace) + STOP_TIMEOUT
     assert tables.get(new).desired_state == READY
     tables.turn(old, SHUTDOWN)
@@ -136,13 +137,24 @@ def test_max_attempts_counts_restarts_of_the_slot_at_this_spec_version() -> None
 
 def test_max_attempts_are_counted_within_the_window_before_the_time_managers_learned_of_the_end() -> None:
     tables = cluster(max_attempts=1, delay=0, window=50)
-    tables.task(1, FAILED, SHUTDOWN, age=400)
     second = tables.task(1, FAILED, RUNNING, age=300)
-    second.not_before.FromSeconds(int(tables.now) - 300)
+    second.restarts.attempts = 1
+    second.restarts.recent.append(tables.now - 300)
     tables.tasks.put(second)
     # Its end was learned of 150 s ago, and the one restart was 150 s before that: out of the window.
     tables.decide()
-    assert len(tables.tasks) == 3
+    [third] = tables.wanted()
+    tables.turn(third, FAILED)
+    tables.decide()
+    assert not tables.wanted()
+
+
+def test_the_attempts_of_a_task_that_an_older_release_made_are_counted_from_the_history() -> None:
+    tables = cluster(max_attempts=1, delay=0)
+    tables.task(1, FAILED, SHUTDOWN, age=400)
+    tables.task(1, FAILED, RUNNING, age=300).not_before.FromSeconds(700)
+    tables.decide()
+    assert not tables.wanted()
 
 
 def test_a_global_services_task_is_restarted_on_its_node_and_on_no_other() -> None:

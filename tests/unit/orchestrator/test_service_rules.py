@@ -239,7 +239,7 @@ def test_a_stopped_service_has_no_wanted_task_and_a_started_one_fills_all_slots_
 # The constraint enforcer.
 
 
-def test_a_task_whose_node_no_longer_fits_the_services_present_constraints_has_to_leave_it() -> None:
+def test_a_task_whose_node_no_longer_fits_its_constraints_has_to_leave_it() -> None:
     tables = two_nodes()
     spec = ServiceSpec()
     spec.task.placement.constraints.append("node.labels.disk==ssd")
@@ -248,8 +248,11 @@ def test_a_task_whose_node_no_longer_fits_the_services_present_constraints_has_t
     [group] = evicted(tables.node("n1", disk="hdd"), tables, tables.now)
     [task] = group.update
     assert isinstance(task, Task)
-    assert (task.desired_state, task.status.state) == (SHUTDOWN, RUNNING)
+    assert (task.desired_state, task.status.state) == (RUNNING, RUNNING), "until its move is due"
     assert task.evicted == task.status.error == "assigned node no longer meets constraints"
+    tables.tasks.put(task)
+    [group] = evicted(tables.node("n1", disk="ssd"), tables, tables.now)
+    assert [(one.evicted, one.status.error) for one in group.update] == [("", "")]
 
 
 def test_only_active_nodes_evict() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator.update import Plan
+from flota.manager.orchestrator.update_plan import Plan
 from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -76,8 +76,12 @@ def test_stop_first_makes_the_new_task_ready_while_the_old_one_stops_and_starts_
     [old] = update.tables.wanted()
     update.image("app:2")
     assert update.state == UpdateStatus.STATE_UPDATING
-    [new] = update.tables.wanted()
+    [new] = [task for task in update.tables.wanted() if task.id != old.id]
     assert (new.desired_state, new.replaces) == (READY, old.id)
+    update.tables.decide()
+    assert update.tables.get(old).desired_state == RUNNING, "until the new one has a node"
+    update.tables.turn(new, TaskState.TASK_STATE_ASSIGNED)
+    update.tables.decide()
     assert update.tables.get(old).desired_state == SHUTDOWN
     update.tables.decide()
     assert update.tables.get(new).desired_state == READY
@@ -218,11 +222,11 @@ def test_failures_up_to_the_ratio_of_the_dirty_slots_are_borne() -> None:
     assert update.state == UpdateStatus.STATE_PAUSED
 
 
-def test_action_continue_watches_nothing() -> None:
+def test_action_continue_reaches_every_slot_but_is_not_completed_if_the_version_runs_nowhere() -> None:
     update = Update(3, failure_action=CONTINUE)
     update.image("bad")
     update.go(bad="bad", seconds=1, rounds=30)
-    assert update.state == UpdateStatus.STATE_COMPLETED
+    assert (update.state, update.new()) == (UpdateStatus.STATE_PAUSED, ["bad"] * 3)
 
 
 def test_action_rollback_goes_back_to_the_previous_spec_and_forgets_it() -> None:
@@ -294,7 +298,7 @@ def test_a_newer_spec_takes_over_the_slots_where_nothing_runs_before_it_touches_
     update.image("app:2")
 
     def under_way() -> set[int]:
-        return {task.slot for task in update.tables.wanted() if task.desired_state == READY}
+        return {task.slot for task in update.tables.wanted() if task.desired_state == READY and not task.standby}
 
     while under_way() != {3, 4}:
         update.go(rounds=1)

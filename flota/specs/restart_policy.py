@@ -1,0 +1,27 @@
+"""How long a restart waits: the policy's delay, and longer in a crash loop. Shared by managers and workers. Pure."""
+
+from flota.specs.defaults import RESTART_DELAY_SECONDS
+from flota.v1.types_pb2 import RestartPolicy
+
+# Seconds: the wait after two runs in a row that were shorter than STABLE_AFTER. It doubles with each further one.
+FIRST_BACKOFF = 0.2
+LONGEST_BACKOFF = 60.0
+STABLE_AFTER = 10.0
+
+
+def delay_of(policy: RestartPolicy) -> float:
+    """Seconds between a task's end and the next start, without backoff."""
+    return policy.delay.ToNanoseconds() / 1e9 if policy.HasField("delay") else RESTART_DELAY_SECONDS
+
+
+def short_runs_after(before: int, ran_for: float) -> int:
+    """How many runs in a row were short, after one of `ran_for` seconds."""
+    return before + 1 if ran_for < STABLE_AFTER else 0
+
+
+def delay_after(policy: RestartPolicy, short_runs: int, succeeded: bool) -> float:
+    """Seconds until the next start after so many short runs in a row; the last one `succeeded` or failed."""
+    # A program that succeeds may be meant to run again and again, at the pace of its restart delay.
+    longest = RESTART_DELAY_SECONDS if succeeded else LONGEST_BACKOFF
+    backoff = min(longest, FIRST_BACKOFF * 2.0 ** min(short_runs - 2, 32)) if short_runs > 1 else 0.0
+    return max(delay_of(policy), backoff)

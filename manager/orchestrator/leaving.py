@@ -1,0 +1,67 @@
+"""Which running tasks that have to leave their node are moved (migration.py); the others are stopped at once. Pure."""
+
+from collections.abc import Iterator
+
+from flota.manager.availability import availability
+from flota.manager.orchestrator.tasks import serves
+from flota.manager.scheduler.demand import followed_volumes
+from flota.manager.store import ReadTables
+from flota.specs.constraints import node_fits
+from flota.specs.defaults import mode_of
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.platforms import platform_fits
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, UpdateConfig
+
+
+def is_draining(node: Node | None) -> bool:
+    """Whether the node is to be emptied, and can still run what it has."""
+    return (
+        node is not None
+        and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
+        and node.status.state != NodeState.NODE_STATE_DOWN
+    )
+
+
+def starts_first(service: Service) -> bool:
+    """Whether a move of one of the service's tasks starts the new task before the old one stops."""
+    return service.spec.update.order == UpdateConfig.ORDER_START_FIRST
+
+
+def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
+    """Whether a task has to leave its node, and runs on until its move is due.
+
+    Not when the machine cannot wait, as it shuts down. And a task that stops first and that no other node may run is
+    not moved but stopped: that is what was asked for by draining its only node, or taking the label away.
+    """
+    if not serves(task):
+        return False
+    node = tables.nodes.get(task.node_id)
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN or not (task.evicted or is_draining(node)):
+        return False
+    if mode_of(service.spec) != "replicated" or task.spec.restart.condition == RestartPolicy.CONDITION_NONE:
+        return False
+    if node.description.shutting_down:
+        return starts_first(service) and any(True for _ in _other_nodes(node, tables))
+    return starts_first(service) or any(_may_run(task, node, other) for other in _other_nodes(node, tables))
+
+
+def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
+    return (
+        other
+        for other in tables.nodes
+        if other.id != node.id
+        and other.status.state != NodeState.NODE_STATE_DOWN
+        and availability(other) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+    )
+
+
+def _may_run(task: Task, node: Node, other: Node) -> bool:
+    """Whether `other` could take the task from `node`, given room."""
+    placement = task.spec.placement
+    if not node_fits(placement.constraints, other):
+        return False
+    if not platform_fits([(one.os, one.architecture) for one in placement.platforms], other):
+        return False
+    bound = followed_volumes(task)
+    here, there = ({volume.name for volume in one.description.volumes} for one in (node, other))
+    return all(name in there or name not in here for name in bound)

@@ -1,0 +1,91 @@
+"""A task lives by its own spec until an update reaches it. Pure.
+
+It is judged by its own constraints, and what takes its place after a crash, a drain or a lost node is of its version:
+only the updater brings a new version into a slot, so a bad one gets no further than the update does. Changes that need
+no restart (configs, constraints that the node fulfils) reach a task in place.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.store import ReadTables
+from flota.specs.constraints import node_fits
+from flota.specs.service_tasks import is_job, is_outdated, takes_configs
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import TaskState, UpdateStatus
+
+_GOING_BACK = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+
+
+def fits_its_node(service: Service | None, task: Task, node: Node) -> bool:
+    """Whether the node fulfils the task's constraints, or those that it is about to get in place."""
+    if node_fits(task.spec.placement.constraints, node):
+        return True
+    return (
+        service is not None
+        and node_fits(service.spec.task.placement.constraints, node)
+        and not is_outdated(service, task, node)
+    )
+
+
+def awaits_update(service: Service, tasks: Iterable[Task], node: Node) -> bool:
+    """Whether one of the tasks may stay on a node that only its service's newer constraints exclude."""
+    return any(
+        task.desired_state <= TaskState.TASK_STATE_RUNNING
+        and is_outdated(service, task, node)
+        and node_fits(task.spec.placement.constraints, node)
+        for task in tasks
+    )
+
+
+def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
+    """The service from which a successor of `task` is made: as it is, or with the spec of that task."""
+    if (
+        is_job(service)
+        or service.update_status.state in _GOING_BACK
+        or not is_outdated(service, task, tables.nodes.get(task.node_id))
+        # Ports are allocated for the service's present spec alone.
+        or task.endpoint.spec != service.spec.endpoint
+        or not _can_be_made_again(task, tables)
+    ):
+        return service
+    former = Service(id=service.id, spec=service.spec, spec_version=task.spec_version)
+    former.spec.task.CopyFrom(task.spec)
+    return former
+
+
+def _can_be_made_again(task: Task, tables: ReadTables) -> bool:
+    """Whether all that its spec refers to still exists."""
+    container = task.spec.container
+    return (
+        all(tables.networks.get(one.target) is not None for one in task.spec.networks)
+        and all(tables.secrets.get(one.secret_id) is not None for one in container.secrets)
+        and all(tables.configs.get(one.config_id) is not None for one in container.configs)
+    )
+
+
+def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task | None:
+    """A copy with the service's configs and constraints, if the task needs nothing else; None if it has them."""
+    if task.desired_state > TaskState.TASK_STATE_RUNNING:
+        return None
+    wanted = service.spec.task
+    configs = takes_configs(service, task)
+    constraints = task.spec.placement.constraints != wanted.placement.constraints
+    if not configs and not constraints:
+        return None
+    node = tables.nodes.get(task.node_id)
+    constraints = constraints and node is not None and node_fits(wanted.placement.constraints, node)
+    if not (configs or constraints) or is_outdated(service, task, node):
+        return None
+    copy = Task()
+    copy.CopyFrom(task)
+    if configs:
+        copy.spec.container.on_config_change = wanted.container.on_config_change
+        del copy.spec.container.configs[:]
+        copy.spec.container.configs.extend(wanted.container.configs)
+    if constraints:
+        copy.spec.placement.constraints[:] = wanted.placement.constraints
+        if not wanted.HasField("placement"):
+            copy.spec.ClearField("placement")
+        if copy.evicted and not node_fits(task.spec.placement.constraints, node or Node()):
+            copy.evicted = copy.status.error = ""
+    return copy

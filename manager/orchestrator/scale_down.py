@@ -1,0 +1,46 @@
+"""Which slots go when a service has too many: first those that serve least. Pure."""
+
+from collections import Counter
+
+from flota.manager.orchestrator.slots import Slot, World, has_ended
+from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.tasks import has_no_room, is_heard, serves
+from flota.specs.restart_policy import STABLE_AFTER
+from flota.specs.service_tasks import is_outdated
+from flota.v1.objects_pb2 import Service, Task
+
+# How much a task serves, most first.
+_SERVES, _LEAVES, _CRASHES, _UNREACHABLE, _STARTS, _ENDED, _NO_NODE = range(7)
+
+
+def keep_order(service: Service, slots: list[Slot], world: World) -> list[Slot]:
+    """Slots in the order in which they are kept; the last ones go first.
+
+    Among those that serve alike, the nth copy on a node goes before any (n-1)th, then outdated tasks before others,
+    then higher numbers before lower ones.
+    """
+    ranked = []
+    for slot in slots:
+        task = min(slot.live, key=lambda one: _use(one, world))
+        ranked.append((_use(task, world), is_outdated(service, task, world.node(task.node_id)), slot, task.node_id))
+    ranked.sort(key=lambda entry: (entry[0], entry[1], entry[2].key))
+    copies: Counter[str] = Counter()
+    order = []
+    for use, _, slot, node_id in ranked:
+        copies[node_id] += 1
+        order.append((use, copies[node_id], slot))
+    order.sort(key=lambda entry: entry[:2])
+    return [slot for _, _, slot in order]
+
+
+def _use(task: Task, world: World) -> int:
+    node = world.node(task.node_id)
+    if node is None or has_no_room(task):
+        return _NO_NODE
+    if not serves(task):
+        return _ENDED if has_ended(task, world) or task.restarts.short_runs else _STARTS
+    if task.status.unready or not is_heard(node):
+        return _UNREACHABLE
+    if task.restarts.short_runs and world.now - ran_since(task) < STABLE_AFTER:
+        return _CRASHES
+    return _LEAVES if has_ended(task, world) else _SERVES

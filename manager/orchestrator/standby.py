@@ -1,0 +1,43 @@
+"""Stop-first without stopping in vain: the old task runs on until its successor is sure of a node. Pure.
+
+The successor is made first, wanted READY and on standby. When the scheduler has given it a node, or says that it can
+have the old task's (`Task.room_after`), the old task is told to stop; the restart rules start the successor once it
+has. Updates and moves both do it so.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.changes import Group
+from flota.manager.orchestrator.slots import World
+from flota.manager.orchestrator.tasks import wanted
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import TaskState
+
+_SINCE_LEVEL = 4
+
+
+def is_known_to_all(world: World) -> bool:
+    """Whether tasks may be on standby: a leader of an older release would start one beside the old task."""
+    cluster = world.cluster
+    return cluster is None or cluster.feature_level >= _SINCE_LEVEL
+
+
+def has_place(task: Task) -> bool:
+    """Whether the task has a node, or gets one when the task that it replaces has stopped."""
+    return task.status.state >= TaskState.TASK_STATE_ASSIGNED or bool(task.room_after)
+
+
+def hand_over(service: Service, new: Task, others: Iterable[Task], world: World, why: str, by: str) -> Group:
+    """Tell the others to stop, and have `new` take over: all in one transaction, so that traffic changes over once."""
+    released = wanted(new, new.desired_state, world.now)
+    if new.standby:
+        released.released_at.CopyFrom(timestamp(world.now))
+    released.standby = released.on_trial = False
+    group = Group(service.id, update=[released] if released != new else [])
+    group.update += [
+        wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, why, by)
+        for task in others
+        if task.desired_state < TaskState.TASK_STATE_SHUTDOWN
+    ]
+    return group

@@ -1,0 +1,102 @@
+"""The states of an update and the steps between them. Each step gives a changed copy of the service. Pure."""
+
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.decision_log import UPDATE, note
+from flota.v1.objects_pb2 import Service
+from flota.v1.types_pb2 import UpdateStatus
+
+# In progress → paused.
+_PAUSED = {
+    UpdateStatus.STATE_UPDATING: UpdateStatus.STATE_PAUSED,
+    UpdateStatus.STATE_ROLLBACK_STARTED: UpdateStatus.STATE_ROLLBACK_PAUSED,
+}
+_RESUMED = {paused: under_way for under_way, paused in _PAUSED.items()}
+
+
+def is_under_way(service: Service) -> bool:
+    """Whether an update, or a rollback, is in progress."""
+    return service.update_status.state in _PAUSED
+
+
+def is_paused(service: Service) -> bool:
+    """Whether an update, or a rollback, was paused: by a failure or by a user."""
+    return service.update_status.state in _RESUMED
+
+
+def has_failed(service: Service) -> bool:
+    """Whether an update, or a rollback, is paused by a failure."""
+    return is_paused(service) and not service.update_status.paused_by_user
+
+
+def begun(service: Service, message: str, now: float) -> Service:
+    """An update begins."""
+    changed = _in_state(service, UpdateStatus.STATE_UPDATING, message, now)
+    changed.update_status.CopyFrom(
+        UpdateStatus(state=UpdateStatus.STATE_UPDATING, message=message, started_at=timestamp(now))
+    )
+    return changed
+
+
+def with_message(service: Service, message: str, now: float) -> Service:
+    """The update goes on, and has something else to say."""
+    return _in_state(service, service.update_status.state, message, now)
+
+
+def completed(service: Service, now: float, remark: str = "") -> Service:
+    """The update, or the rollback, has reached every slot."""
+    state = UpdateStatus.STATE_ROLLBACK_COMPLETED if _goes_back(service) else UpdateStatus.STATE_COMPLETED
+    changed = _in_state(service, state, f"{_noun(service)} completed{remark}", now)
+    changed.update_status.completed_at.CopyFrom(timestamp(now))
+    return changed
+
+
+def failed(service: Service, because: str, failure: str, task_id: str, now: float, *, roll_back: bool) -> Service:
+    """The update is paused, or rolled back if there is a spec to go back to. `because` ends its message."""
+    if roll_back and service.HasField("previous_spec"):
+        changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
+        changed.update_status.started_at.CopyFrom(timestamp(now))
+        changed.spec.CopyFrom(service.previous_spec)
+        changed.spec_version.CopyFrom(service.previous_spec_version)
+        changed.ClearField("previous_spec")
+        changed.ClearField("previous_spec_version")
+    else:
+        changed = _in_state(service, _PAUSED[service.update_status.state], f"{_noun(service)} paused {because}", now)
+    changed.update_status.failure = failure
+    changed.update_status.failed_task_id = task_id
+    return changed
+
+
+def paused(service: Service, now: float) -> Service:
+    """A user holds an update that is under way."""
+    changed = _in_state(service, _PAUSED[service.update_status.state], f"{_noun(service)} paused by a user", now)
+    changed.update_status.paused_by_user = True
+    return changed
+
+
+def resumed(service: Service, now: float) -> Service:
+    """A paused update goes on. After a failure, the slots that failed are judged anew."""
+    changed = _in_state(service, _RESUMED[service.update_status.state], f"{_noun(service)} in progress", now)
+    status = changed.update_status
+    status.resumed_at.CopyFrom(timestamp(now))
+    if not status.paused_by_user:
+        status.retried_at.CopyFrom(timestamp(now))
+        status.failure = status.failed_task_id = ""
+    status.paused_by_user = False
+    return changed
+
+
+def _goes_back(service: Service) -> bool:
+    return service.update_status.state in (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+
+
+def _noun(service: Service) -> str:
+    return "rollback" if _goes_back(service) else "update"
+
+
+def _in_state(service: Service, state: "UpdateStatus.State.ValueType", message: str, now: float) -> Service:
+    changed = Service()
+    changed.CopyFrom(service)
+    changed.update_status.state = state
+    changed.update_status.message = message
+    note(changed, UPDATE, message, now)
+    return changed

@@ -1,0 +1,148 @@
+"""How each slot of an update went, judged from the store alone. Pure.
+
+A slot is judged by its witness: the first task of the new version made since the update began. A task that was lost
+with its node, or told to stop, before it had proven itself says nothing about the version: its successor is judged.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
+from flota.manager.orchestrator.slots import Decision, Slot, World
+from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.update_plan import Plan
+from flota.manager.orchestrator.update_status import is_paused, is_under_way
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.service_tasks import has_done_its_work, is_outdated
+from flota.specs.syntax.units import NANO, format_duration
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal, short_name
+from flota.v1.types_pb2 import TaskState
+
+# Seconds after an election in which no deadline passes: the nodes have yet to report what happened without a leader.
+NEW_LEADER_GRACE = 15.0
+# Seconds between looks at a task whose node is silent.
+_SILENT_NODE_GAP = 1.0
+
+
+class Outcome(Enum):
+    """How far a slot's witness is."""
+
+    STARTING = auto()
+    # It runs, and the monitor time is not over.
+    WATCHED = auto()
+    PROVEN = auto()
+    FAILED = auto()
+    # It found no node, or did not start, before the deadline.
+    LATE = auto()
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """How a slot went, and the task that says so."""
+
+    outcome: Outcome
+    task: Task
+
+    @property
+    def is_bad(self) -> bool:
+        return self.outcome in (Outcome.FAILED, Outcome.LATE)
+
+
+def witness(service: Service, slot: Sequence[Task]) -> Task | None:
+    """The task by which the unfinished update of a service judges a slot (its tasks, oldest first)."""
+    if not is_under_way(service) and not is_paused(service):
+        return None
+    began = seconds(service.update_status.started_at)
+    new = [task for task in slot if seconds(task.meta.created_at) >= began and _is_of_new_version(service, task)]
+    return next((task for task in new if not _is_excused(service, task)), new[-1] if new else None)
+
+
+def _is_of_new_version(service: Service, task: Task) -> bool:
+    # Scaling in the middle of an update changes the spec version, too.
+    same = task.spec_version == service.spec_version
+    return same or (task.spec == service.spec.task and not is_outdated(service, task, None))
+
+
+def _is_excused(service: Service, task: Task) -> bool:
+    if task.proven:
+        return False
+    if not ended_by_itself(task):
+        return is_terminal(task) or task.desired_state > TaskState.TASK_STATE_RUNNING
+    return stopped_at(task) < seconds(service.update_status.retried_at) and not has_done_its_work(service, task)
+
+
+def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
+    """How the slot went so far; None if the update has no task there."""
+    task = witness(service, slot.tasks)
+    if task is None:
+        return None
+    if _is_excused(service, task):
+        if task.desired_state <= TaskState.TASK_STATE_RUNNING:
+            # Its successor is about to be made.
+            return Verdict(Outcome.STARTING, task)
+        # If it fills its slot, the restart policy allows no successor.
+        return Verdict(Outcome.FAILED, task) if task in slot.live else None
+    if has_proven_itself(service, task, plan, world):
+        return Verdict(Outcome.PROVEN, task)
+    if is_terminal(task):
+        return Verdict(Outcome.FAILED, task)
+    node = world.node(task.node_id)
+    if serves(task) and not task.status.unready and is_heard(node):
+        decision.wake(ran_since(task) + plan.monitor)
+        return Verdict(Outcome.WATCHED, task)
+    limit = plan.deadline
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+        # Silence is not the version's fault: the node returns, or a stand-in is judged.
+        limit = max(limit, UPDATE_DEADLINE_SECONDS)
+        decision.wake(world.now + _SILENT_NODE_GAP)
+    elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
+        # Neither is the time that the old task takes to stop.
+        old = world.tables.tasks.get(task.replaces)
+        if old is not None and not is_terminal(old):
+            limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
+    since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
+    return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
+
+
+def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) -> bool:
+    """Whether the task has run for the monitor time, or has done its work."""
+    if task.proven or has_done_its_work(service, task):
+        return True
+    if is_terminal(task):
+        run = ran_for(task)
+        return ended_by_itself(task) and run is not None and run >= plan.monitor
+    ready = serves(task) and not task.status.unready and is_heard(world.node(task.node_id))
+    return ready and ran_since(task) + plan.monitor <= world.now
+
+
+def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
+    """Whether `limit` seconds have passed, not counting a pause; if not, the decision is made again then."""
+    due = max(max(since, seconds(service.update_status.resumed_at)) + limit, world.leads_since + NEW_LEADER_GRACE)
+    if due > world.now:
+        decision.wake(due)
+    return due <= world.now
+
+
+def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
+    """For people: what went wrong in a slot."""
+    task = verdict.task
+    node = world.node(task.node_id)
+    host = node.description.hostname or node.id if node is not None else ""
+    name = f"task {task.service_annotations.name}.{task.slot or host}"
+    if task.slot and host:
+        name += f" on {host}"
+    if verdict.outcome is Outcome.FAILED:
+        return f"{name} {why_ended(task, node)}"
+    note = task.status.error or task.status.message
+    if task.status.state < TaskState.TASK_STATE_ASSIGNED:
+        return f"{name} found no node within {duration(plan.deadline)}: {note}"
+    return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
+
+
+def duration(time: float) -> str:
+    """Seconds as flags take them."""
+    return format_duration(round(time * NANO))

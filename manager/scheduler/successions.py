@@ -1,0 +1,76 @@
+"""Whether a task without a node could have one if the task that it replaces stopped (`Task.room_after`).
+
+The orchestrator stops that task on this word alone, so room that is free beside it is promised only once.
+"""
+
+from collections.abc import Callable
+
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.filters import explain, first_refusal, fits_after
+from flota.manager.scheduler.nodes import NodeSet
+from flota.manager.store import ReadTables
+from flota.v1.network_options import keeps_address
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskState
+
+
+def predecessor(task: Task, tables: ReadTables) -> Task | None:
+    """The older task of its slot that still has a node."""
+    if not task.replaces:
+        return None
+    placed = [
+        other
+        for other in tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+        if other.id != task.id and TaskState.TASK_STATE_ASSIGNED <= other.status.state <= TaskState.TASK_STATE_RUNNING
+    ]
+    wanted = (other for other in placed if other.desired_state <= TaskState.TASK_STATE_RUNNING)
+    return next(wanted, next((other for other in placed if other.id == task.room_after), None))
+
+
+def waits_for_addresses(task: Task, tables: ReadTables) -> bool:
+    """Whether a task on standby lacks addresses that its predecessor has: the slot's own, or a full network's last."""
+    if not task.standby or task.status.state != TaskState.TASK_STATE_NEW:
+        return False
+    if any(map(keeps_address, task.spec.networks)):
+        return True
+    old = predecessor(task, tables) if task.status.error else None
+    return old is not None and old.spec.networks == task.spec.networks and old.endpoint.spec == task.endpoint.spec
+
+
+class Successions:
+    """Answers for the scheduler's picture of the nodes."""
+
+    def __init__(self, nodes: NodeSet, tables: ReadTables) -> None:
+        self._nodes = nodes
+        self._tables = tables
+        # Node → the task that counts on more of it than its predecessor holds.
+        self._promised: dict[str, str] = {}
+
+    def outlook(self, task: Task, why: str, demand_of: Callable[[Task], Demand]) -> tuple[str, str]:
+        """The id of the task after which `task` has room ("" = none), and why it waits.
+
+        `why` is the reason of the placement; a task without addresses has had none.
+        """
+        old = predecessor(task, self._tables)
+        if old is None:
+            return "", why
+        demand, nodes = demand_of(task), self._nodes
+        if task.status.state == TaskState.TASK_STATE_NEW:
+            infos = [info for info in nodes.nodes.values() if task.node_id in ("", info.id)]
+            if any(first_refusal(demand, info, nodes) is None for info in infos):
+                return old.id, f"waits for the addresses of task {old.id}"
+            why = explain(demand, infos, nodes)
+        stops_first = not task.on_trial or bool(task.node_id)
+        if task.moves or not fits_after(old, demand, nodes, stops_first):
+            return "", why
+        had = demand_of(old)
+        grows = demand.cpu > had.cpu or demand.memory > had.memory or demand.generic != had.generic
+        return old.id if not grows or self._promise(old.node_id, task) else "", why
+
+    def _promise(self, node_id: str, task: Task) -> bool:
+        holder = self._tables.tasks.get(self._promised.get(node_id, ""))
+        waits = holder is not None and holder.status.state <= TaskState.TASK_STATE_PENDING
+        if holder is not None and holder.id != task.id and waits and not self._nodes.holds(holder.id):
+            return False
+        self._promised[node_id] = task.id
+        return True
