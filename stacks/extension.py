@@ -5,8 +5,9 @@ Converts the key to a spec, and back.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
+from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue
 from flota.specs.syntax.routes import parse_route, route_text
 from flota.specs.syntax.traefik import read_labels
@@ -17,6 +18,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Balance, ConfigChange, HealthConfig, PlacementStrategy, RebalancePolicy
 
 EXTENSION = "x-flota"
+_PHASES: Final = ("update", "rollback")
 
 
 def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
@@ -34,6 +36,13 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
             raise here.of(said, "routes").of(said["routes"], index).bad(error) from None
     if "sleep_after" in said:
         spec.sleep_after.CopyFrom(duration_message(parse_duration(said["sleep_after"])))
+    for phase in _PHASES:
+        if f"{phase}_deadline" in said:
+            if spec.WhichOneof("mode") in ("replicated_job", "global_job"):
+                here.of(said, f"{phase}_deadline").fail("a job has no updates: a change begins a new run of it")
+            if not spec.HasField(phase):
+                getattr(spec, phase).parallelism = PARALLELISM
+            getattr(spec, phase).deadline.CopyFrom(duration_message(parse_duration(said[f"{phase}_deadline"])))
     if "rebalance" in said:
         spec.rebalance = words(RebalancePolicy)[said["rebalance"]]
     if "on_config_change" in said:
@@ -70,6 +79,9 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
         tree["max_concurrent"] = job.max_concurrent
     if spec.HasField("sleep_after"):
         tree["sleep_after"] = format_duration(nanoseconds_of(spec.sleep_after))
+    for phase in _PHASES:
+        if getattr(spec, phase).HasField("deadline"):
+            tree[f"{phase}_deadline"] = format_duration(nanoseconds_of(getattr(spec, phase).deadline))
     if spec.stopped:
         tree["stopped"] = True
     if spec.routes:

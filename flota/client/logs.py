@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
+from contextlib import suppress
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
@@ -12,10 +13,14 @@ from flota.client.reconnect import RECONNECT_SECONDS
 from flota.client.session import Session
 from flota.specs.syntax.units import NANO
 from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, SubscribeLogsRequest
+from flota.v1.plain_text import plain
 
 _RETRY_SECONDS = 0.2
 # An unfinished line is passed on once it has this length.
 _MAX_LINE = 1 << 20
+# For `last_lines`: seconds that it waits for a node, and characters of each line.
+_LAST_LINES_WITHIN = 5.0
+_LONGEST_SHOWN = 500
 
 
 class LineSink(ABC):
@@ -91,3 +96,23 @@ async def follow(session: Session, selector: LogSelector, options: LogOptions, w
     finally:
         await writer.finish()
         writer.flush()
+
+
+class _Collector(LineSink):
+    def __init__(self) -> None:
+        super().__init__()
+        self.lines: list[str] = []
+
+    async def show_line(self, message: LogMessage, data: bytes) -> None:
+        self.lines.append(plain(data.decode(errors="replace").rstrip("\r\n")[:_LONGEST_SHOWN]))
+
+
+async def last_lines(session: Session, task_id: str, count: int) -> list[str]:
+    """A task's last lines, safe to print. None if they cannot be had soon: they only add to a report."""
+    import grpc
+
+    collector = _Collector()
+    with suppress(grpc.aio.AioRpcError, TimeoutError):
+        async with asyncio.timeout(_LAST_LINES_WITHIN):
+            await follow(session, LogSelector(task_ids=[task_id]), LogOptions(tail=count), collector)
+    return collector.lines[-count:]

@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from flota.client.errors import NotConverged
+from flota.client.logs import last_lines
 from flota.client.reconnect import until_true
 from flota.specs.convergence import Convergence, Goal, Progress, update_mark
 from flota.specs.service_tasks import is_idle
@@ -23,6 +24,15 @@ if TYPE_CHECKING:
 REDRAW_SECONDS = 0.1
 # A global service without any task after this time has no suitable node.
 _NO_NODE_SECONDS = 3.0
+_LOG_LINES = 10
+
+
+class _Failed(NotConverged):
+    """A failure whose report is not complete yet."""
+
+    def __init__(self, reason: str, task_id: str, advice: Sequence[str]) -> None:
+        super().__init__(reason)
+        self.task_id, self.advice = task_id, advice
 
 
 class Waiter:
@@ -74,8 +84,14 @@ class Waiter:
         """Return when all services are stable. Raises NotConverged."""
         try:
             await until_true(self._follow)
+        except _Failed as failed:
+            raise NotConverged("\n".join([str(failed), *await self._logs(failed.task_id), *failed.advice])) from None
         finally:
             self._display.close()
+
+    async def _logs(self, task_id: str) -> list[str]:
+        lines = await last_lines(self._session, task_id, _LOG_LINES) if task_id else []
+        return [f"Last log lines of task {task_id[:12]}:", *(f"  {line}" for line in lines)] if lines else []
 
     async def _follow(self, hear: Callable[[], None]) -> bool:
         """Follow one stream; False when it ended before all was stable."""
@@ -169,9 +185,11 @@ class Waiter:
             progress = convergence.progress()
             if progress.failure:
                 self._display.show(name, progress, None)
-                raise NotConverged(f"service {name} does not converge: {progress.failure}")
+                reason = f"service {name} does not converge: {progress.failure}"
+                raise _Failed(reason, progress.failed_task_id, convergence.advice())
             stopped = is_idle(convergence.service)
-            if not progress.converged and not progress.wanted and not stopped and now - self._start > _NO_NODE_SECONDS:
+            no_tasks = not (progress.converged or progress.wanted or stopped or convergence.updating)
+            if no_tasks and now - self._start > _NO_NODE_SECONDS:
                 self._display.note(f"{name}: no node takes its tasks now; they start when one does")
                 continue
             if not progress.converged:

@@ -23,6 +23,7 @@ TOLERATED_FAILURES = 3
 
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+_PAUSED = {UpdateStatus.STATE_PAUSED: "update", UpdateStatus.STATE_ROLLBACK_PAUSED: "rollback"}
 # How far a task has come, in tenths.
 _STEPS = {
     TaskState.TASK_STATE_NEW: 1,
@@ -72,6 +73,8 @@ class Progress:
     failure: str
     # The updater's message, for the user.
     message: str
+    # The task whose logs may explain the failure.
+    failed_task_id: str = ""
 
 
 @dataclass
@@ -159,8 +162,31 @@ class Convergence:
             wanted > 0 or is_idle(self.service) or self.service.spec.WhichOneof("mode") not in ("global", "global_job")
         )
         converged = known and done >= wanted and not self.updating and not self._leftovers()
-        failure = self._rolled_back() or ("" if converged else self._failure())
-        return Progress(done, wanted, word, told, converged and not failure, failure, self._message())
+        failure, task_id = self._update_failure(), self.service.update_status.failed_task_id
+        # An update in progress ends with a verdict of its own.
+        if not failure and not converged and not self.updating:
+            failure, task_id = self._task_failure()
+        return Progress(done, wanted, word, told, converged and not failure, failure, self._message(), task_id)
+
+    def advice(self) -> list[str]:
+        """What the user can do about a failed update: lines that end with a command."""
+        service, status = self.service, self.service.update_status
+        name = service.spec.annotations.name
+        back = [f"To go back: flota service rollback {name}"] if service.HasField("previous_spec") else []
+        again = f"To {'go on' if status.paused_by_user else 'try again'}: flota service resume {name}"
+        match status.state:
+            case UpdateStatus.STATE_PAUSED:
+                return [again, *back]
+            case UpdateStatus.STATE_ROLLBACK_PAUSED:
+                return [
+                    again,
+                    f"To go back further: flota service rollback --to REVISION {name} (service history lists them)",
+                ]
+            case UpdateStatus.STATE_ROLLBACK_COMPLETED if not self.rollback_wanted:
+                return [f"It is back at its previous version, as after: flota service rollback {name}"]
+            case UpdateStatus.STATE_COMPLETED if self._update_is_news:
+                return back
+        return []
 
     def _current(self) -> dict[str, Task]:
         """The task that represents each slot or node: the newest one with the highest desired state."""
@@ -236,12 +262,22 @@ class Convergence:
         node = self.nodes.get(task.node_id)
         return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
 
-    def _failure(self) -> str:
+    def _update_failure(self) -> str:
         status = self.service.update_status
-        if self._update_is_news and status.state == UpdateStatus.STATE_PAUSED:
-            return f"service update paused: {status.message}"
-        if self._update_is_news and status.state == UpdateStatus.STATE_ROLLBACK_PAUSED:
-            return f"service rollback paused: {status.message}"
+        why = status.failure or status.message
+        if status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED and self._update_is_news and not self.rollback_wanted:
+            return f"service rolled back: {why}"
+        if status.state not in _PAUSED:
+            return ""
+        wanted = (task for task in self.tasks.values() if task.desired_state <= TaskState.TASK_STATE_RUNNING)
+        if self._update_is_news or any(
+            is_outdated(self.service, task, self.nodes.get(task.node_id)) for task in wanted
+        ):
+            return f"service {_PAUSED[status.state]} paused: {status.message if status.paused_by_user else why}"
+        return ""
+
+    def _task_failure(self) -> tuple[str, str]:
+        """Why a slot will not get a running task, and the task that failed last."""
         restart = self.service.spec.task.restart
         tolerated = TOLERATED_FAILURES
         if restart.condition == RestartPolicy.CONDITION_NONE:
@@ -253,23 +289,16 @@ class Convergence:
                 last = max(failed.values(), key=lambda task: task.meta.version.index)
                 times = "once" if len(failed) == 1 else f"{len(failed)} times"
                 where = f" (last on {self._hostname(last)})" if last.node_id else ""
-                return f"task {self._task_name(last)} failed {times}{where}: {reason(last)}"
+                return f"task {self._task_name(last)} failed {times}{where}: {reason(last)}", last.id
         if not self.is_job and not is_idle(self.service):
             for task in given_up(self.service, self.tasks.values()):
                 if self._node_counts(task):
-                    return f"task {self._task_name(task)} has ended and will not be restarted: {reason(task)}"
-        return ""
+                    return f"task {self._task_name(task)} has ended and will not be restarted: {reason(task)}", task.id
+        return "", ""
 
     @property
     def _update_is_news(self) -> bool:
         return update_mark(self.service) != self.old_update
-
-    def _rolled_back(self) -> str:
-        status = self.service.update_status
-        done = status.state == UpdateStatus.STATE_ROLLBACK_COMPLETED
-        if done and self._update_is_news and not self.rollback_wanted:
-            return f"service rolled back: {status.message}"
-        return ""
 
     def _is_converged_at(self, place: str) -> bool:
         task = self._current().get(place)
@@ -314,7 +343,8 @@ def reason(task: Task) -> str:
 
 def update_mark(service: Service) -> str:
     """Identifies an update."""
-    return f"{service.update_status.state}{service.update_status.started_at.ToNanoseconds()}"
+    status = service.update_status
+    return f"{status.state} {status.started_at.ToNanoseconds()} {status.resumed_at.ToNanoseconds()}"
 
 
 def _place(task: Task) -> str:

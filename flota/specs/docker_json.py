@@ -84,7 +84,7 @@ OURS = frozenset({
     "ServiceSpec.depends_on", "ServiceSpec.rebalance", "ServiceSpec.routes", "ServiceSpec.sleep_after",
     "ServiceSpec.stopped",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
-    "HealthConfig.action",
+    "HealthConfig.action", "UpdateConfig.deadline",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",
     "PortConfig.last_published_port", "PortConfig.interface", "ServiceSpec.balance",
 })  # fmt: skip

@@ -9,6 +9,7 @@ from flota.manager.control.redaction import shown_service
 from flota.manager.control.statuses import status_of
 from flota.manager.operations import Operation, services
 from flota.manager.operations.lookup import find, matching
+from flota.manager.operations.revisions import rollback_warnings
 from flota.manager.operations.routes import route_warnings
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
@@ -24,8 +25,12 @@ from flota.v1.control_pb2 import (
     ListServicesResponse,
     ListServiceStatusesRequest,
     ListServiceStatusesResponse,
+    PauseUpdateRequest,
+    PauseUpdateResponse,
     RemoveServiceRequest,
     RemoveServiceResponse,
+    ResumeUpdateRequest,
+    ResumeUpdateResponse,
     UpdateServiceRequest,
     UpdateServiceResponse,
 )
@@ -69,7 +74,20 @@ class Services(ControlBase):
         after = self._store.services.get(changed.id)
         if after is None:
             raise FailedPrecondition(f"service {request.service_id} was removed in the meantime")
-        return UpdateServiceResponse(service=shown_service(after), warnings=self._warnings(after))
+        warnings = self._warnings(after)
+        if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS and not request.rollback_to:
+            warnings += rollback_warnings(self._store, changed)
+        return UpdateServiceResponse(service=shown_service(after), warnings=warnings)
+
+    async def PauseUpdate(self, request: PauseUpdateRequest, context: Any) -> PauseUpdateResponse:
+        """Hold a service's update. Raises NotFound, FailedPrecondition (there is none)."""
+        changed = await self._operate(lambda tx, op: services.pause_update(tx, op, request.service_id))
+        return PauseUpdateResponse(service=shown_service(self._store.services.get(changed.id) or changed))
+
+    async def ResumeUpdate(self, request: ResumeUpdateRequest, context: Any) -> ResumeUpdateResponse:
+        """Go on with a service's paused update. Raises NotFound, FailedPrecondition (there is none)."""
+        changed = await self._operate(lambda tx, op: services.resume_update(tx, op, request.service_id))
+        return ResumeUpdateResponse(service=shown_service(changed))
 
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
         """Forget a service; the orchestrators then stop and delete its tasks."""

@@ -24,6 +24,8 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
         tx.check_level("a port that is published on one interface", 3)
     if any(one.count == ALL_OF_NODE for one in spec.task.resources.reservations.generic):
         tx.check_level("all of a node's generic resources of a kind", 3)
+    if spec.update.HasField("deadline") or spec.rollback.HasField("deadline"):
+        tx.check_level("a deadline for updates", 4)
 
 
 def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:

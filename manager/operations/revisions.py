@@ -4,8 +4,10 @@ A revision is one spec with the version that tasks made from it carry. Going bac
 no new revision: the service has the older one's spec and version again, so tasks that are left of it count as current.
 """
 
+from collections.abc import Sequence
+
 from flota.manager.clock import timestamp
-from flota.manager.store import Transaction
+from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import NotFound
 from flota.v1.objects_pb2 import Service, ServiceHistory, ServiceRevision
 from flota.v1.specs_pb2 import ServiceSpec
@@ -27,7 +29,9 @@ def record(tx: Transaction, service: Service, why: str, now: float) -> None:
         history.CopyFrom(stored)
     append(history, service, why, now)
     while len(history.revisions) > KEPT or (len(history.revisions) > 2 and history.ByteSize() > MOST_BYTES):
-        del history.revisions[0]
+        # However often a service is scaled, the version before stays.
+        is_needed = _version_before(history.revisions, service.spec) == history.revisions[0].number
+        del history.revisions[1 if is_needed else 0]
     if stored is None:
         tx.create(history)
     else:
@@ -50,7 +54,7 @@ def revision_of(tx: Transaction, service: Service, number: int) -> ServiceRevisi
     for revision in kept:
         if revision.number == number:
             return revision
-    there = f"kept are {kept[0].number} to {kept[-1].number}" if kept else "none is kept"
+    there = f"kept are {_numbers(kept)}" if kept else "none is kept"
     raise NotFound(f"service {service.spec.annotations.name} has no revision {number}: {there}")
 
 
@@ -58,3 +62,39 @@ def go_to(service: Service, spec: ServiceSpec, version: Version) -> None:
     """Give the service another of its specs."""
     service.spec.CopyFrom(spec)
     service.spec_version.CopyFrom(version)
+
+
+def _numbers(kept: Sequence[ServiceRevision]) -> str:
+    if len(kept) > 1 and kept[1].number > kept[0].number + 1:
+        return f"{kept[0].number}, and {_numbers(kept[1:])}"
+    return f"{kept[0].number} to {kept[-1].number}"
+
+
+def is_scaling(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether two specs differ in nothing but their number of replicas, if at all."""
+    scaled = ServiceSpec()
+    scaled.CopyFrom(old)
+    if new.HasField("replicated"):
+        scaled.replicated.CopyFrom(new.replicated)
+    return scaled == new
+
+
+def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> int:
+    """The number of the newest revision that differs from `spec` by more than a scaling; 0 = none."""
+    return next((each.number for each in reversed(revisions) if not is_scaling(each.spec, spec)), 0)
+
+
+def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:
+    """For a service that just went back to its previous spec: a warning if that only undid a scaling."""
+    if not service.HasField("previous_spec") or not is_scaling(service.previous_spec, service.spec):
+        return []
+    history = tables.histories.get(service.id)
+    revisions = history.revisions if history is not None else ()
+    earlier = [each for each in revisions if each.spec_version.index < service.spec_version.index]
+    counts = f"{service.previous_spec.replicated.replicas} to {service.spec.replicated.replicas} replicas"
+    warning = f"this rollback only undoes a scaling (back from {counts})"
+    if number := _version_before(earlier, service.spec):
+        return [
+            f"{warning}; for the version before: flota service rollback --to {number} {service.spec.annotations.name}"
+        ]
+    return [f"{warning}; no earlier version is kept"]

@@ -7,22 +7,24 @@ from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.references import require_ingress, resolve
 from flota.manager.operations.registries import check_registry_allowed
-from flota.manager.operations.revisions import go_to, record, revision_of
+from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
+from flota.manager.orchestrator import update_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import mode_of, with_defaults
+from flota.specs.service_tasks import is_outdated
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import UpdateStatus, Version
 
 _JOBS = ("replicated_job", "global_job")
 # A service's present spec is not on all its tasks yet, or failed on the way there.
 _NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
-_PAUSED = (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED)
 
 
 def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "") -> Service:
@@ -74,13 +76,60 @@ def update_service(
     if changed.spec != stored.spec:
         _admit(tx, op, changed, stored)
     # Compared again: pinning a signed image may have led to the stored spec.
-    if changed.spec == stored.spec and stored.update_status.state not in _PAUSED:
+    if changed.spec == stored.spec and not update_status.is_paused(stored):
         return stored
-    changed.ClearField("update_status")
+    changed = _with_update_status(changed, stored, op.now())
     if changed.spec != stored.spec:
         _begin_update(op, changed, stored)
         record(tx, stored, "created", seconds(stored.meta.created_at))
         record(tx, changed, "updated", op.now())
+    tx.update(changed)
+    return changed
+
+
+def _with_update_status(changed: Service, stored: Service, now: float) -> Service:
+    """A spec for other tasks supersedes an unfinished update; after any other change that still needs its verdict."""
+    new, old = changed.spec, stored.spec
+    same_tasks = (new.task, new.endpoint, new.stopped) == (old.task, old.endpoint, old.stopped)
+    if not same_tasks or not (update_status.is_under_way(stored) or update_status.is_paused(stored)):
+        changed.ClearField("update_status")
+    elif new == old or (update_status.has_failed(stored) and not is_scaling(old, new)):
+        return update_status.resumed(changed, now)
+    return changed
+
+
+def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
+    """Hold the update, or rollback, in progress; a paused one stays as it is. Raises NotFound, FailedPrecondition."""
+    stored = _stored(tx, op, "PauseUpdate", reference)
+    if update_status.is_paused(stored):
+        return stored
+    tx.check_level("pausing an update", 4)
+    service = stored
+    if not update_status.is_under_way(stored):
+        if not _is_about_to_update(tx, stored):
+            raise FailedPrecondition(f"service {stored.spec.annotations.name} has no update in progress to pause")
+        service = update_status.begun(stored, "update in progress", op.now())
+    changed = update_status.paused(service, op.now())
+    tx.update(changed)
+    return changed
+
+
+def _is_about_to_update(tx: Transaction, service: Service) -> bool:
+    """Whether the service has outdated tasks that the orchestrator has yet to look at."""
+    return mode_of(service.spec) not in _JOBS and any(
+        is_wanted(task) and is_outdated(service, task, tx.nodes.get(task.node_id))
+        for task in tx.tasks.by("service", service.id)
+    )
+
+
+def resume_update(tx: Transaction, op: Operation, reference: str) -> Service:
+    """Go on with a paused update, or rollback; one in progress stays as it is. Raises NotFound, FailedPrecondition."""
+    stored = _stored(tx, op, "ResumeUpdate", reference)
+    if update_status.is_under_way(stored):
+        return stored
+    if not update_status.is_paused(stored):
+        raise FailedPrecondition(f"service {stored.spec.annotations.name} has no paused update to resume")
+    changed = update_status.resumed(stored, op.now())
     tx.update(changed)
     return changed
 

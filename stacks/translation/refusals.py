@@ -131,6 +131,8 @@ SERVICE: Table = {
     "task.resources.reservations.nano_cpus": ("deploy.resources.reservations.cpus", ""),
     "task.restart": ("deploy.restart_policy", ""),
     "update": ("deploy.update_config", "a job has no updates: a change begins a new run of it"),
+    "update.deadline": ("x-flota.update_deadline", ""),
+    "rollback.deadline": ("x-flota.rollback_deadline", ""),
     "update.order": ("deploy.update_config.order", ""),
     **{
         f"{phase}.{field}": (f"deploy.{phase}_config.{field}", "")

@@ -11,6 +11,8 @@ _LAZY = {
     "update": Lazy("flota.cli.commands.service_update", "update", "Change a service"),
     "scale": Lazy("flota.cli.commands.service_scale", "scale", "Set the number of replicas of services"),
     "rollback": Lazy("flota.cli.commands.service_scale", "rollback", "Go back to a service's previous spec"),
+    "pause": Lazy("flota.cli.commands.service_pause", "pause", "Hold the update of services"),
+    "resume": Lazy("flota.cli.commands.service_pause", "resume", "Go on with the paused update of services"),
     "ls": Lazy("flota.cli.commands.service_ls", "ls", "List services"),
     "ps": Lazy("flota.cli.commands.service_ps", "ps", "List the tasks of services"),
     "inspect": Lazy("flota.cli.commands.service_inspect", "inspect", "Show services in detail"),

@@ -49,6 +49,8 @@ def _service(service: Service) -> Iterable[str]:
     if service.update_status.state:
         state = word(UpdateStatus.State.Name(service.update_status.state), "STATE_", "_").replace("_", " ")
         yield f"update: {state}: {service.update_status.message}"
+        if service.update_status.failure:
+            yield f"failure: {service.update_status.failure}"
     if service.HasField("rebalance_asked"):
         yield f"rebalance: under way, asked for {since(service.rebalance_asked).lower()}"
     yield from _decisions(service.decisions)

@@ -89,6 +89,7 @@ def _update_status(lines: Lines, service: Service, updated: int) -> None:
     if status.HasField("completed_at"):
         lines.field("Completed", since(status.completed_at), 1)
     lines.some("Message", status.message, 1)
+    lines.some("Failure", status.failure, 1)
     if status.state not in _DONE:
         of = f" of {service.spec.replicated.replicas}" if service.spec.HasField("replicated") else ""
         lines.field("Progress", f"{updated}{of} tasks are up to date", 1)
@@ -123,6 +124,8 @@ def _update(lines: Lines, title: str, order: str, config: UpdateConfig) -> None:
     lines.field("On failure", word(UpdateConfig.FailureAction.Name(config.failure_action), "FAILURE_ACTION_"), 1)
     if config.HasField("monitor"):
         lines.field("Monitoring Period", format_duration(nanoseconds_of(config.monitor)), 1)
+    if config.HasField("deadline"):
+        lines.field("Deadline", format_duration(nanoseconds_of(config.deadline)), 1)
     lines.field("Max failure ratio", f"{config.max_failure_ratio:g}", 1)
     lines.field(order, word(UpdateConfig.Order.Name(config.order), "ORDER_"), 1)
 

@@ -6,6 +6,8 @@ Docker's.
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Container, Iterable, Mapping
 
 from flota.cli.output.tables import Column, print_rows
@@ -13,7 +15,7 @@ from flota.client.human import capital, ellipsis, natural, short_id, short_image
 from flota.client.summaries import address_text, display_name, protocol_word
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import PortConfig
+from flota.v1.types_pb2 import PortConfig, TaskState
 
 COLUMNS = (
     Column("ID", "ID"),
@@ -77,7 +79,7 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
     error = status.error if no_trunc else ellipsis(status.error, _LONGEST_ERROR)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
-    note = " (not ready)" if status.unready else " (given up)" if given_up else ""
+    note = " (not ready)" if status.unready else " (given up)" if given_up else _backoff(task)
     return {
         "ID": short_id(task.id, no_trunc),
         "Image": short_image(task.spec.container.image, no_trunc),
@@ -87,6 +89,14 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
         "Why": task.decisions[-1].text if task.decisions else "",
         "Ports": ",".join(map(_port, status.ports.ports)),
     }
+
+
+def _backoff(task: Task) -> str:
+    """For a task that waits longer than its restart delay, as those before it ended soon after their start."""
+    if not task.restarts.backoff or task.desired_state != TaskState.TASK_STATE_READY:
+        return ""
+    left = max(0, math.ceil(task.not_before.ToNanoseconds() / 1e9 - time.time()))
+    return f" (crash loop, backoff: starts in {left}s)"
 
 
 def _port(port: PortConfig) -> str:

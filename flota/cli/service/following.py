@@ -55,7 +55,12 @@ class FollowOptions(NamedTuple):
     ) -> None:
         """Wait until services are stable, unless detached. `history`: earlier tasks. Raises NotConverged."""
         from flota.cli.progress import wait_for
+        from flota.v1.types_pb2 import UpdateStatus
 
+        paused = (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED)
+        for name in (each.spec.annotations.name for each in services if each.update_status.state in paused):
+            click.echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
+        services = [each for each in services if each.update_status.state not in paused]
         if not self.detach:
             quiet = self.quiet or bool(self.form)
             await wait_for(

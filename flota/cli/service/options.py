@@ -64,6 +64,8 @@ def _phase_values(phase: str, words: str) -> tuple[Setting, ...]:
         Setting(f"{phase}.failure_action", f"--{phase}-failure-action", actions, f"Action when {words} fails (pause)."),
         Setting(f"{phase}.monitor", f"--{phase}-monitor", "DURATION",
             "How long a new task is watched for failure (5s)."),
+        Setting(f"{phase}.deadline", f"--{phase}-deadline", "DURATION",
+            "Time in which a new task must find a node and start (10m plus the health start period; 0 = no limit)."),
         Setting(f"{phase}.max_failure_ratio", f"--{phase}-max-failure-ratio", "FLOAT",
             f"Share of tasks that may fail before {words} does (0)."),
         Setting(f"{phase}.order", f"--{phase}-order", "stop-first|start-first",

@@ -31,6 +31,7 @@ Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/Hold
 """
 _OPERATOR = """
 Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
+Control/PauseUpdate Control/ResumeUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Tasks/SignalTask NetworkChecks/CheckNetworks

@@ -54,6 +54,7 @@ def service(service: objects.Service) -> Json:
             StartedAt=time_of(status, "started_at") if status.HasField("started_at") else None,
             CompletedAt=time_of(status, "completed_at") if status.HasField("completed_at") else None,
             Message=status.message,
+            Failure=status.failure or None,
         )
     if service.HasField("job_status"):
         shape["JobStatus"] = {

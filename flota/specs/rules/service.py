@@ -159,6 +159,7 @@ def check_update(phase: str, config: UpdateConfig) -> None:
     _check_count(f"{phase}.parallelism", f"{phase} parallelism", config.parallelism)
     check_duration(f"{phase}.delay", f"{phase} delay", config.delay)
     check_duration(f"{phase}.monitor", f"{phase} monitor", config.monitor)
+    check_duration(f"{phase}.deadline", f"{phase} deadline", config.deadline)
     ratio = config.max_failure_ratio
     if math.isnan(ratio) or not 0 <= ratio <= 1:
         raise SpecError.of(f"{phase}.max_failure_ratio", f"{phase} max failure ratio", ratio, "allowed is 0 to 1")

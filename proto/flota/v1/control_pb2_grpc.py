@@ -90,6 +90,16 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.CheckChangesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.CheckChangesResponse.FromString,
                 _registered_method=True)
+        self.PauseUpdate = channel.unary_unary(
+                '/flota.v1.Control/PauseUpdate',
+                request_serializer=flota_dot_v1_dot_control__pb2.PauseUpdateRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.PauseUpdateResponse.FromString,
+                _registered_method=True)
+        self.ResumeUpdate = channel.unary_unary(
+                '/flota.v1.Control/ResumeUpdate',
+                request_serializer=flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.ResumeUpdateResponse.FromString,
+                _registered_method=True)
         self.RemoveService = channel.unary_unary(
                 '/flota.v1.Control/RemoveService',
                 request_serializer=flota_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
@@ -287,6 +297,20 @@ class ControlServicer:
 
     def CheckChanges(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PauseUpdate(self, request, context):
+        """Holds a service's update, or rollback: slots that were begun are finished, no others are begun.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResumeUpdate(self, request, context):
+        """Goes on with an update that a user or a failure has paused.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -506,6 +530,16 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.CheckChanges,
                     request_deserializer=flota_dot_v1_dot_control__pb2.CheckChangesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.CheckChangesResponse.SerializeToString,
+            ),
+            'PauseUpdate': grpc.unary_unary_rpc_method_handler(
+                    servicer.PauseUpdate,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.PauseUpdateRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.PauseUpdateResponse.SerializeToString,
+            ),
+            'ResumeUpdate': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResumeUpdate,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.ResumeUpdateResponse.SerializeToString,
             ),
             'RemoveService': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveService,
@@ -935,6 +969,60 @@ class Control:
             '/flota.v1.Control/CheckChanges',
             flota_dot_v1_dot_control__pb2.CheckChangesRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.CheckChangesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PauseUpdate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PauseUpdate',
+            flota_dot_v1_dot_control__pb2.PauseUpdateRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.PauseUpdateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResumeUpdate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ResumeUpdate',
+            flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.ResumeUpdateResponse.FromString,
             options,
             channel_credentials,
             insecure,

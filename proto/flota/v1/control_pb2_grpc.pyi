@@ -43,6 +43,10 @@ class ControlStub:
     CreateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]
     UpdateService: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]
     CheckChanges: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]
+    PauseUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.PauseUpdateRequest, _control_pb2.PauseUpdateResponse]
+    """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
+    ResumeUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.ResumeUpdateRequest, _control_pb2.ResumeUpdateResponse]
+    """Goes on with an update that a user or a failure has paused."""
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
@@ -86,6 +90,10 @@ class ControlAsyncStub(ControlStub):
     CreateService: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateServiceRequest, _control_pb2.CreateServiceResponse]  # type: ignore[assignment]
     UpdateService: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateServiceRequest, _control_pb2.UpdateServiceResponse]  # type: ignore[assignment]
     CheckChanges: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]  # type: ignore[assignment]
+    PauseUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.PauseUpdateRequest, _control_pb2.PauseUpdateResponse]  # type: ignore[assignment]
+    """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
+    ResumeUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.ResumeUpdateRequest, _control_pb2.ResumeUpdateResponse]  # type: ignore[assignment]
+    """Goes on with an update that a user or a failure has paused."""
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
@@ -192,6 +200,22 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.CheckChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.CheckChangesResponse, _abc.Awaitable[_control_pb2.CheckChangesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def PauseUpdate(
+        self,
+        request: _control_pb2.PauseUpdateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PauseUpdateResponse, _abc.Awaitable[_control_pb2.PauseUpdateResponse]]:
+        """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
+
+    @_abc_1.abstractmethod
+    def ResumeUpdate(
+        self,
+        request: _control_pb2.ResumeUpdateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ResumeUpdateResponse, _abc.Awaitable[_control_pb2.ResumeUpdateResponse]]:
+        """Goes on with an update that a user or a failure has paused."""
 
     @_abc_1.abstractmethod
     def RemoveService(

@@ -81,7 +81,14 @@ _HEALTH = fields(
     }
 )
 _EXTENSION = fields(
-    {"max_concurrent": count(1, MAX_TASKS), "stopped": flag, "routes": unique_texts, "sleep_after": duration}
+    {
+        "max_concurrent": count(1, MAX_TASKS),
+        "stopped": flag,
+        "routes": unique_texts,
+        "sleep_after": duration,
+        "update_deadline": duration,
+        "rollback_deadline": duration,
+    }
 )
 _PLAIN_READERS: dict[str, Reader] = {
     **readers(),

@@ -41,21 +41,6 @@ def _one_more_at_once() -> list[Replacement]:
     return [(update.Plan, "of", staticmethod(more))]
 
 
-def _moves_stop_first() -> list[Replacement]:
-    make = migration.successor
-
-    def begin(service: Any, slot: Any, world: Any, decision: Any) -> bool:
-        old = slot.live[0] if len(slot.live) == 1 else None
-        if old is None or not migration.is_draining(world.node(old.node_id)):
-            return False
-        group = migration.Group(service.id, create=[make(service, slot, old, world, "", "")])
-        group.update.append(migration.wanted(old, _SHUTDOWN, world.now))
-        decision.groups.append(group)
-        return True
-
-    return [(migration, "_begin", begin)]
-
-
 def _deletes_what_runs() -> list[Replacement]:
     def surplus(slot: list[Task], limit: int, tables: Any) -> list[Task]:
         return [task for task in slot if task.desired_state > TaskState.TASK_STATE_COMPLETE]
@@ -91,7 +76,8 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
 BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "OneMoreAtOnceThanAllowed": _one_more_at_once,
     "StopsFirstAlways": lambda: _plan_of(start_first=False),
-    "MovesStopFirst": _moves_stop_first,
+    "MovesStopFirst": lambda: [(migration, "starts_first", lambda service: False)],
+    "MovesAllAtOnce": lambda: [(migration, "is_changing", lambda *_: False)],
     "AnUpdateForgetsTheOneBefore": lambda: [(update, "_serves", lambda slot: True)],
 }
 

@@ -95,7 +95,8 @@ class Rules:
             node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
             and node.status.state == NodeState.NODE_STATE_READY
         )
-        misplaced = wanted and takes_tasks and not fits
+        # One that is marked runs on until its move is due.
+        misplaced = wanted and takes_tasks and not fits and not task.evicted
         self._check_for_how_long(task, misplaced, "stays where its constraints fail", _EVICTED_WITHIN)
         lost = wanted and node.status.state == NodeState.NODE_STATE_DOWN
         self._check_for_how_long(task, lost, "is wanted on a node that is down", _GIVEN_UP_WITHIN)

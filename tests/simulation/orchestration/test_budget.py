@@ -1,7 +1,7 @@
 """Seeded: updates, drains and nodes that come, in any order, on a cluster without faults.
 
 At every step a service has as many running slots as its configuration promises: all of them when it starts first, all
-but `parallelism` when its updates stop first; and never more wanted tasks than slots, but for those that take over.
+but `parallelism` when it stops first; and never more wanted tasks than slots, but for those that take over.
 """
 
 import asyncio
@@ -87,12 +87,7 @@ async def story(seed: int) -> None:
                         rng.choice(ids), lambda spec, image=image: setattr(spec.task.container, "image", image)
                     )
                 case "drain":
-                    # Stop-first services are stopped first: their promise is about updates. One that stops for a drain
-                    # is put somewhere else before anything is asked of it again.
-                    await world.until(budget.at_rest)
                     drained = rng.choice(sorted(world.agents))
-                    if any(task.node_id == drained for task in world.up(ids[1])):
-                        continue
                     await world.set_availability(drained, DRAIN)
                     await asyncio.sleep(rng.uniform(0, 10))
                     await world.set_availability(drained, ACTIVE)

@@ -17,7 +17,6 @@ FIRST = {
     "ForgetsConstraints": 1,
     "NeverEvicts": 33,
     "ForgetsWhatConsensusRefused": 3,
-    "MovesStopFirst": 86,
     "AnUpdateForgetsTheOneBefore": 11,
 }
 

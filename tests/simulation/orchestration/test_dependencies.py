@@ -46,7 +46,7 @@ def test_restarts_and_more_replicas_do_not_wait_again() -> None:
             db_id = await world.create(web(1, "db"))
             app_id = await world.create(depends(web(2, "app"), "db", Dependency.CONDITION_HEALTHY))
             await world.until(lambda: len(world.up(app_id)) == 2)
-            await world.update(db_id, lambda spec: spec.task.placement.constraints.append("node.labels.no==where"))
+            await world.update(db_id, lambda spec: setattr(spec, "stopped", True))
             await world.until(lambda: not world.up(db_id))
             await world.update(app_id, lambda spec: setattr(spec.replicated, "replicas", 4))
             await world.until(lambda: len(world.up(app_id)) == 4)

@@ -33,7 +33,7 @@ def test_without_a_policy_a_node_that_comes_gets_no_running_task() -> None:
 def test_on_join_moves_as_few_tasks_as_needed_one_at_a_time_and_never_below_the_replicas() -> None:
     async def story() -> None:
         async with World(111).alive(2) as world:
-            spec = web(6)
+            spec = web(6, start_first=True)
             spec.rebalance = ON_JOIN
             web_id = await world.create(spec)
             await world.until(lambda: len(world.up(web_id)) == 6)

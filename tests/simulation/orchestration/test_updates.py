@@ -126,7 +126,7 @@ def test_a_rollback_that_fails_pauses() -> None:
 def test_an_update_that_continues_ignores_failures() -> None:
     async def story() -> None:
         async with World(19).alive(3) as world:
-            world.crashing = lambda task: 1.0 if task.spec.container.image == "bad" else None
+            world.crashing = lambda task: 1.0 if task.spec.container.image == "bad" and task.slot > 1 else None
             web_id = await world.create(failing_update(UpdateConfig.FAILURE_ACTION_CONTINUE))
             await world.until(lambda: len(world.up(web_id)) == 4)
             await world.update(web_id, lambda spec: setattr(spec.task.container, "image", "bad"))
@@ -206,7 +206,7 @@ def test_force_update_restarts_all_and_a_mere_change_of_replicas_none() -> None:
 def test_an_update_that_continues_ends_although_history_is_deleted_faster_than_it_watches() -> None:
     async def story() -> None:
         async with World(24, Faults(step=(0.01, 0.02))).alive(3) as world:
-            world.crashing = lambda task: 0.05 if task.spec.container.image == "bad" else None
+            world.crashing = lambda task: 0.05 if task.spec.container.image == "bad" and task.slot > 1 else None
             spec = failing_update(UpdateConfig.FAILURE_ACTION_CONTINUE)
             spec.update.monitor.seconds = 3
             spec.task.restart.delay.FromMilliseconds(100)

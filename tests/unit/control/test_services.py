@@ -259,7 +259,7 @@ async def test_the_same_spec_wakes_a_paused_update(cluster: Cluster) -> None:
     paused.update_status.state = UpdateStatus.STATE_PAUSED
     await cluster.put(paused)
     again = await update_service(cluster, cluster.service("web"))
-    assert not again.HasField("update_status")
+    assert again.update_status.state == UpdateStatus.STATE_UPDATING
     assert again.meta.version.index > paused.meta.version.index
     assert again.spec_version == service.spec_version
 

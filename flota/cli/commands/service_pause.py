@@ -1,0 +1,53 @@
+"""`flota service pause` and `resume`: hold a rolling update, and go on with it."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.groups import Command
+from flota.cli.options import detach_option, quiet_option, timeout_option
+from flota.cli.service.following import FollowOptions
+from flota.cli.session import Session, talks
+from flota.client import lookup
+
+_services = click.argument(
+    "services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=completion.services
+)
+
+
+@click.command(cls=Command, examples=["flota service pause web"])
+@_services
+@talks
+async def pause(session: Session, services: tuple[str, ...]) -> None:
+    """Hold the update, or rollback, of services: slots that were begun are finished, the others keep their version."""
+    from flota.v1.control_pb2 import PauseUpdateRequest
+
+    for service, name in zip(await lookup.every(session, lookup.service, services), services, strict=True):
+        await session.control.PauseUpdate(PauseUpdateRequest(service_id=service.id))
+        click.echo(name)
+
+
+@click.command(cls=Command, examples=["flota service resume web"])
+@detach_option
+@timeout_option
+@quiet_option("Do not show progress.")
+@_services
+@talks
+async def resume(
+    session: Session, services: tuple[str, ...], detach: bool, standstill: float | None, quiet: bool
+) -> None:
+    """Go on with updates that `service pause`, or a failure, has paused. Slots that failed are judged anew."""
+    from flota.v1.control_pb2 import ResumeUpdateRequest
+    from flota.v1.types_pb2 import UpdateStatus
+
+    options = FollowOptions(detach, quiet, standstill=standstill)
+    found = await lookup.every(session, lookup.service, services)
+    history = await options.history(session, *(service.id for service in found))
+    resumed = []
+    for service, name in zip(found, services, strict=True):
+        resumed.append((await session.control.ResumeUpdate(ResumeUpdateRequest(service_id=service.id))).service)
+        click.echo(name)
+    rollbacks = [each for each in resumed if each.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED]
+    await options.wait(session, [each for each in resumed if each not in rollbacks], history)
+    await options.wait(session, rollbacks, history, rollback_wanted=True)
