@@ -21,6 +21,7 @@ from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, NodeState, PortConfig, TaskState, UpdateConfig
+from tests.simulation.orchestration.update_rules import UpdateRules
 
 if TYPE_CHECKING:
     from tests.simulation.orchestration.world import World
@@ -41,6 +42,7 @@ class Rules:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._update_rules = UpdateRules(world)
         self.most_running: Counter[str] = Counter()
         # Rules that tasks break for the moment, and since when.
         self._breaking: dict[tuple[str, str], float] = {}
@@ -60,6 +62,8 @@ class Rules:
             self._check_reservations(node, tasks)
             self._check_most(node, tasks)
         self._check_addresses()
+        for what in self._update_rules.broken():
+            raise self._broken(what)
 
     def _broken(self, what: str) -> BrokenRule:
         return BrokenRule(f"at {self._world.clock.now():.3f}: {what}\n{self._world.picture()}")
