@@ -80,8 +80,9 @@ def is_scaling(old: ServiceSpec, new: ServiceSpec) -> bool:
 
 
 def _version_before(revisions: Sequence[ServiceRevision], spec: ServiceSpec) -> int:
-    """The number of the newest revision that differs from `spec` by more than a scaling; 0 = none."""
-    return next((each.number for each in reversed(revisions) if not is_scaling(each.spec, spec)), 0)
+    """The number of the newest revision with other tasks than `spec`, else with any change but a scaling; 0 = none."""
+    others = [each for each in revisions if not is_scaling(each.spec, spec)]
+    return max(((each.spec.task != spec.task, each.number) for each in others), default=(False, 0))[1]
 
 
 def rollback_warnings(tables: ReadTables, service: Service) -> list[str]:

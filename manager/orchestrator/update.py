@@ -138,13 +138,7 @@ class _Step:
 
     def _advance(self, to_do: list[Slot], free: int) -> None:
         service, plan, world, decision = self.service, self.plan, self.world, self.decision
-        moving = {
-            slot.key
-            for slot in self.live
-            if slot.key not in self.verdicts
-            and any(task.moves for task in slot.live)
-            and is_changing(service, slot, plan, world, decision)
-        }
+        moving = {slot.key for slot in self.live if slot.key not in self.busy and self._is_moving(slot)}
         free -= len(moving)
         under_way = any(not has_no_room(self.verdicts[key].task) for key in self.busy)
         stuck: list[tuple[Slot, Task]] = []
@@ -162,7 +156,7 @@ class _Step:
                     free -= slot.key not in moving
                     decision.groups.append(_replace(service, slot, plan, world))
                     under_way = True
-            elif pair_of(slot) is not None:
+            elif pair_of(slot) is not None or (clean.standby and 0 < plan.parallelism <= len(moving)):
                 continue
             elif self._may_take_over(slot, clean):
                 decision.groups += _settle(service, slot, clean, world)
@@ -174,6 +168,13 @@ class _Step:
             decision.groups += [group for slot, clean in stuck for group in _make_room(service, slot, clean, world)]
         if excluded and len(excluded) == len(to_do) and not self.busy:
             self._retire(list(excluded.values()), free)
+
+    def _is_moving(self, slot: Slot) -> bool:
+        """Whether a move takes up the slot's share of the parallelism, also one that this decision lets go on."""
+        moves = [task for task in slot.live if task.moves]
+        if moves and slot.key not in self.resting:
+            return True
+        return bool(moves) and is_changing(self.service, slot, self.plan, self.world, self.decision)
 
     def _is_held(self) -> bool:
         """Whether no further slot may begin: a user paused the update, or it waits for another service."""

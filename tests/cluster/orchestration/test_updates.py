@@ -1,0 +1,81 @@
+"""What a user sees of updates that fail, wait or are held, and of crash loops; real containers, one lab for all."""
+
+import json
+
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+QUICK = ("--restart-delay", "0s", "--stop-signal", "KILL", "--env", "V=1")
+PROGRAM = ("busybox:latest", "sh", "-c", '[ "$V" != bad ] || { echo no such file; exit 3; }; exec sleep 9999')
+
+
+class Services:
+    def __init__(self, swarm):
+        self.swarm, self.node = swarm, swarm.lab.nodes["m1"]
+
+    def __call__(self, *argv):
+        return self.node.flota("service", *argv)
+
+    def attempt(self, *argv):
+        return self.node.exec(["flota", "service", *argv], check=False)
+
+    def create(self, name, *argv, count=1):
+        self("create", "-d", "--name", name, "--replicas", str(count), *QUICK, *argv, *PROGRAM)
+        wait_until(lambda: self.swarm.running(name).total() == count, f"{name} runs")
+
+    def status(self, name):
+        return json.loads(self("inspect", name))[0].get("UpdateStatus", {})
+
+    def running(self, name):
+        lines = self("ps", "--format", "{{.ID}} {{.CurrentState}}", name).splitlines()
+        return {line.split()[0] for line in lines if " Running" in line}
+
+
+def test_updates_end_with_a_verdict_that_says_why_and_what_to_do(make_lab):
+    with Swarm(make_lab(1, 0)) as swarm:
+        service = Services(swarm)
+        for check in (failure_and_crash_loop, deadline, pause_and_resume, rollback_of_a_scaling):
+            check(service)
+
+
+def failure_and_crash_loop(service):
+    service.create("bad", "--update-monitor", "30s", "--rollback-monitor", "0s")
+    done = service.attempt("update", "-q", "--env-add", "V=bad", "bad")
+    lines = done.stderr.splitlines()
+    assert done.returncode == 1
+    assert "service update paused: task bad.1 on m1 failed: exit code 3" in lines[0]
+    assert "  no such file" in lines
+    assert lines[-1] == "To go back: flota service rollback bad"
+    wait_until(lambda: "(crash loop, backoff: starts in" in service("ps", "bad"), "the crash loop shows")
+    service("rollback", "-d", "bad")
+    wait_until(lambda: service.status("bad")["State"] == "rollback_completed", "it is back")
+
+
+def deadline(service):
+    service.create("large", "--update-failure-action", "rollback", "--update-deadline", "1s")
+    before = service.running("large")
+    done = service.attempt("update", "-q", "--reserve-memory", "4000G", "large")
+    assert done.returncode == 1
+    assert "service rolled back: task large.1 found no node within 1s: no suitable node (insufficient" in done.stderr
+    assert service.running("large") == before
+
+
+def pause_and_resume(service):
+    service.create("held", "--update-monitor", "0s", "--update-delay", "1h", count=2)
+    assert "has no update in progress to pause" in service.attempt("pause", "held").stderr
+    before = service.running("held")
+    service("update", "-d", "--env-add", "V=2", "held")
+    wait_until(lambda: service.running("held") - before, "the first slot is updated")
+    service("pause", "held")
+    assert "stays paused" in service.attempt("update", "--update-delay", "0s", "--replicas", "3", "held").stderr
+    wait_until(lambda: len(service.running("held")) == 3, "it is scaled")
+    assert (service.status("held")["State"], len(service.running("held") & before)) == ("paused", 1)
+    service("resume", "-q", "held")
+    assert (service.status("held")["State"], service.running("held") & before) == ("completed", set())
+
+
+def rollback_of_a_scaling(service):
+    service("scale", "-d", "held=1")
+    said = service.attempt("rollback", "-d", "held").stderr
+    assert "only undoes a scaling (back from 1 to 3 replicas)" in said
+    assert said.rstrip().endswith("flota service rollback --to 1 held")
