@@ -140,8 +140,8 @@ def test_an_update_that_pauses_is_a_failure(working: Daemon, flota: Flota) -> No
     create(flota, "--name", "web", "-q", "--replicas", "2", "busybox:1")
     done = flota("service", "update", "--update-monitor", "60s", "--image", "crash", "web")
     assert done.status == 1
-    assert done.err.startswith("flota: service web does not converge: service update paused: ")
-    assert done.err.count("\n") == 1
+    assert done.err.startswith("flota: service web does not converge: service update paused: task web.1 on m1 failed")
+    assert done.err.endswith("To go back: flota service rollback web\n")
 
 
 def test_an_update_of_constraints_that_the_running_task_fits_is_done_at_once(working: Daemon, flota: Flota) -> None:

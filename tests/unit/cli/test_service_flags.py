@@ -207,6 +207,10 @@ CREATE: list[tuple[str, str]] = [
         "--rollback-monitor 1s --rollback-failure-action continue",
         "rollback { parallelism: 1 monitor { seconds: 1 } failure_action: FAILURE_ACTION_CONTINUE }",
     ),
+    (
+        "--update-deadline 90s --rollback-deadline 0",
+        "update { parallelism: 1 deadline { seconds: 90 } } rollback { parallelism: 1 deadline {} }",
+    ),
     ("--entrypoint /bin/sh", in_container('command: "/bin/sh"')),
 ]
 
