@@ -156,12 +156,13 @@ def upgrade(name: str, node: str, environment: Path) -> None:
 @_NAME
 @click.argument("a", metavar="NODE[,NODE...]")
 @click.argument("b", metavar="[NODE[,NODE...]]", required=False)
-def partition(name: str, a: str, b: str | None) -> None:
+@click.option("--one-way", is_flag=True, help="Drop only what the first nodes send to the others")
+def partition(name: str, a: str, b: str | None, one_way: bool) -> None:
     """Cut the network between some nodes and others (default: all the others)."""
     one = Lab.find(name)
     side = a.split(",")
     other = b.split(",") if b is not None else [node for node in one.nodes if node not in side]
-    one.partition(side, other)
+    one.partition(side, other, one_way=one_way)
     click.echo(f"{' '.join(side)} | {' '.join(other)}")
 
 

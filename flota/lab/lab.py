@@ -266,15 +266,18 @@ class Lab:
         os.kill(process, signal.SIGHUP)
         asyncio.run(forming.until_back(self.name, self._member(one), lambda: one.daemon not in ("", before)))
 
-    def partition(self, a: Collection[str], b: Collection[str]) -> None:
-        """No packet passes between a node of `a` and one of `b`. Adds to earlier partitions."""
+    def partition(self, a: Collection[str], b: Collection[str], *, one_way: bool = False) -> None:
+        """No packet passes between a node of `a` and one of `b`; with `one_way` none from `a` to `b`.
+
+        Adds to earlier partitions.
+        """
         for node in (*a, *b):
             self.node(node)
         if both := set(a) & set(b):
             raise LabError(f"a node cannot be on both sides: {', '.join(sorted(both))}")
         if not a or not b:
             raise LabError("a partition needs a node on either side")
-        wire.partition(self._switch(), a, b)
+        wire.partition(self._switch(), a, b, one_way=one_way)
 
     def heal(self) -> None:
         """End all partitions."""

@@ -90,11 +90,11 @@ def ports(switch: int) -> set[str]:
     return {line.split("@")[0].split()[0] for line in shown.splitlines()} - {_HOST_PORT}
 
 
-def partition(switch: int, a: Collection[str], b: Collection[str]) -> None:
-    """Drop every frame between a node of `a` and one of `b`."""
+def partition(switch: int, a: Collection[str], b: Collection[str], *, one_way: bool = False) -> None:
+    """Drop every frame between a node of `a` and one of `b`; with `one_way` only those from `a` to `b`."""
     rules = [f"add table bridge {_TABLE}"]
     rules.append(f"add chain bridge {_TABLE} forward {{ type filter hook forward priority 0; policy accept; }}")
-    for source, target in ((a, b), (b, a)):
+    for source, target in [(a, b)] if one_way else [(a, b), (b, a)]:
         names = [" , ".join(f'"{name}"' for name in sorted(side)) for side in (source, target)]
         rules.append(f"add rule bridge {_TABLE} forward iifname {{ {names[0]} }} oifname {{ {names[1]} }} drop")
     _nft(switch, rules)

@@ -1,0 +1,194 @@
+"""The rows of the storm's table. Each check is a pure function of the record, and yields (time, what happened).
+
+To add a row, add a function and its line in ROWS, and show in tests/unit/storm that it can fail.
+"""
+
+import itertools
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
+
+# Seconds after a fault begins or ends in which requests may fail: 3 s to notice it, and as much for a busy machine.
+FAULT_SECONDS = 6.0
+# Seconds that can lie between a decision and its effect on a container.
+_LAG = 5.0
+
+
+def stopped_without_need(record):
+    for run in record.runs.values():
+        killed = run.status is None and run.ended < math.inf
+        moment = run.told if run.told is not None else run.ended if killed else math.inf
+        if moment < record.ended and not _had_to_stop(record, run, moment):
+            yield moment, f"{run} was {'killed' if run.told is None else 'stopped'}, and nothing served in its place"
+
+
+def _had_to_stop(record, run, moment):
+    if run.crashed or _lost_power(record, run, moment):
+        return True
+    workload = WORKLOADS.get(run.service)
+    others = [other for other in record.runs_of(run.service) if other is not run]
+    if workload is not None and workload.replicas is None:
+        others = [other for other in others if other.node == run.node]
+    # A successor that the storm killed a moment ago counts: flota could not know yet.
+    serving = [
+        other
+        for other in others
+        if other.serves(moment) or (other.serves(moment - _LAG) and other.told is None and other.status is None)
+    ]
+    if any(other.slot == run.slot for other in serving):
+        return True
+    if workload is None:
+        # A job's second run may be stopped once the first has succeeded.
+        return any(other.status == 0 and other.ended <= moment for other in others) or _drained(record, run, moment)
+    if workload.replicas and len(serving) >= workload.replicas:
+        return True
+    if workload.order == "start-first":
+        return False
+    return _drained(record, run, moment) or _outdated(record, run, moment)
+
+
+def _lost_power(record, run, moment):
+    return run.told is None and any(
+        run.node in event.powerless and run.started < event.began + _LAG and abs(moment - event.began) < _LAG
+        for event in record.events
+    )
+
+
+def _drained(record, run, moment):
+    return any(run.node in event.drained and event.covers(moment, _LAG) for event in record.events)
+
+
+def _outdated(record, run, moment):
+    """Whether an update asked for another version. A working version that was deployed stays wanted."""
+    deploys = [one for one in record.deploys if one.service == run.service and one.began <= moment]
+    return (
+        bool(deploys) and deploys[-1].version != run.version and (not deploys[-1].broken or moment <= deploys[-1].ended)
+    )
+
+
+def _given_up(record, run, moment):
+    """Whether the run's node was silent for long enough to get a stand-in at that moment."""
+    return any(
+        run.node in event.silent
+        and event.covers(moment, _LAG)
+        and min(moment, event.ended) - event.began >= LOST_AFTER - 3
+        for event in record.events
+    )
+
+
+def two_writers(record):
+    for workload in WORKLOADS.values():
+        runs = sorted(record.runs_of(workload.name), key=lambda run: run.started) if workload.single_writer else []
+        for first, second in itertools.combinations(runs, 2):
+            if second.started >= first.ended:
+                continue
+            # The default for a single replica allows a stand-in on another node, without knowing that the first ended.
+            if first.node == second.node or not _given_up(record, first, second.started):
+                seconds = min(first.ended, second.ended) - second.started
+                yield second.started, f"{second} started while {first} ran: both for {seconds:.1f} s"
+
+
+def rows_lost(record):
+    for row, moment in record.acknowledged.items():
+        if row not in record.stored:
+            yield moment, f"row {row} was acknowledged, and is not in the database"
+
+
+def jobs_run_twice(record):
+    for job in record.jobs:
+        runs = sorted(record.runs_of(job), key=lambda run: run.started)
+        for first, second in itertools.pairwise(runs):
+            failed = first.ended <= second.started and first.status != 0
+            # A node that loses power may take the news of a success with it.
+            unreported = any(
+                first.node in event.powerless and first.started <= event.began <= second.started
+                for event in record.events
+            )
+            if not (failed or unreported or _given_up(record, first, second.started)):
+                state = "had succeeded" if first.ended <= second.started else "still ran"
+                yield second.started, f"{second} started although {first} {state}"
+
+
+def requests_failed(record):
+    for request in record.requests:
+        if request.error and not _excused(record, request):
+            yield request.began, f"a request to {request.node} failed: {request.error}"
+
+
+def _excused(record, request):
+    during = [one for one in record.events if one.began <= request.ended and request.began <= one.ended]
+    away = {node for event in during for node in event.away}
+    edges = [edge for event in record.events if event.disturbs for edge in (event.began, event.ended)]
+    if request.node in away or any(edge <= request.ended and request.began <= edge + FAULT_SECONDS for edge in edges):
+        return True
+    # Without managers nothing can start on the nodes that are left.
+    runs = [run for run in record.runs_of(WEB.name) if run.serves(request.began - _LAG)]
+    return bool(runs) and all(run.node in away for run in runs)
+
+
+def updates_without_verdict(record):
+    for deploy in record.deploys:
+        name = f"the update of {deploy.service} to {deploy.version}"
+        expected = "rollback_completed" if deploy.broken else "completed"
+        if not deploy.verdict:
+            yield deploy.began, f"{name} never ended"
+        elif deploy.verdict != expected:
+            yield deploy.ended, f"{name} ended as {deploy.verdict}, not as {expected}"
+        elif not any(
+            run.version == deploy.version and run.started <= deploy.ended for run in record.runs_of(deploy.service)
+        ):
+            yield deploy.ended, f"{name} ended as {deploy.verdict}, although that version never ran"
+
+
+@dataclass(frozen=True)
+class Row:
+    """`among` says how many things the check looked at. A check that had nothing to look at proves nothing."""
+
+    title: str
+    check: Callable
+    among: Callable | None = None
+
+
+ROWS = (
+    Row("containers stopped without need", stopped_without_need, lambda record: len(record.runs)),
+    Row("moments with two writers", two_writers),
+    Row("acknowledged rows lost", rows_lost, lambda record: len(record.acknowledged)),
+    Row("jobs run twice", jobs_run_twice, lambda record: len(record.jobs)),
+    Row("requests failed outside the seconds of a fault", requests_failed, lambda record: len(record.requests)),
+    Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
+    Row("services and nodes that did not recover", lambda record: record.unrecovered),
+    Row("internal errors in the nodes' logs", lambda record: record.defects),
+    Row("anything left over", lambda record: record.leftovers),
+)
+_MOST_SHOWN = 15
+
+
+def report(record):
+    """The findings and the table as text, and whether all is well."""
+    details, table, well = [], [], True
+    for row in ROWS:
+        found = sorted(row.check(record))
+        among = row.among(record) if row.among else None
+        well = well and not found and among != 0
+        note = "" if among is None else f"  of {among}" if among else "  of none: nothing was checked"
+        table.append(f"{row.title:<48}{len(found):>5}{note}")
+        if found:
+            details += ["", f"{row.title}:", *_findings(record, found)]
+    return "\n".join([*details, "", *table]), well
+
+
+def _findings(record, found):
+    """The findings, under the event that came last before them."""
+    groups = itertools.groupby(found, lambda one: _last_event(record, one[0]))
+    for event, group in groups:
+        findings = list(group)
+        yield f"  after {record.clock(event.began)} {event.what}:" if event else "  before the first fault:"
+        yield from (f"    {record.clock(moment)} {text}" for moment, text in findings[:_MOST_SHOWN])
+        if len(findings) > _MOST_SHOWN:
+            yield f"    and {len(findings) - _MOST_SHOWN} more, until {record.clock(findings[-1][0])}"
+
+
+def _last_event(record, moment):
+    return max((one for one in record.events if one.began <= moment), key=lambda one: one.began, default=None)

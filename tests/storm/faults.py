@@ -1,0 +1,177 @@
+"""What a storm does to its lab. To add something, write a function of the storm and put it into FAULTS or WORK.
+
+Each records an event that says what it excuses (record.Event), and returns when it is undone. All choices come from
+`storm.random`, and their number does not depend on the cluster's state, so that a seed always gives the same series.
+"""
+
+import os
+import signal
+import time
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from tests.storm import workloads
+from tests.storm.record import Deploy, now
+from tests.storm.workloads import WEB, WORKLOADS
+
+# Below, between and above the times after which stand-ins start.
+_SECONDS = (2, 5, 8, 10, 22)
+
+
+def cut(storm):
+    node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
+    with storm.fault(f"{node} is cut off for {seconds} s", [node]):
+        _partition(storm, [node], seconds)
+
+
+def cut_one_way(storm):
+    node, seconds, deaf = storm.pick_node(), storm.random.choice(_SECONDS), storm.random.random() < 0.5
+    with storm.fault(f"{node} cannot {'receive' if deaf else 'send'} for {seconds} s", [node]):
+        sides = [node], storm.others([node])
+        storm.lab.partition(*(reversed(sides) if deaf else sides), one_way=True)
+        time.sleep(seconds)
+        storm.lab.heal()
+
+
+def cut_leader(storm):
+    node, seconds = storm.leader(), storm.random.choice(_SECONDS)
+    with storm.fault(f"the leader {node} is cut off for {seconds} s", [node]):
+        _partition(storm, [node], seconds)
+
+
+def cut_managers(storm):
+    seconds = storm.random.choice((10, 20))
+    with storm.fault(f"the managers are cut off from the workers for {seconds} s", storm.managers) as event:
+        event.silent = tuple(storm.others(storm.managers))
+        _partition(storm, storm.managers, seconds)
+
+
+def flap(storm):
+    node = storm.pick_node()
+    for _ in range(3):
+        with storm.fault(f"the link of {node} flaps: down for 4 s", [node]):
+            _partition(storm, [node], 4)
+        time.sleep(1)
+
+
+def stall(storm):
+    node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
+    with storm.fault(f"flota stalls on {node} for {seconds} s", [node]), _suspended(storm, node):
+        time.sleep(seconds)
+
+
+def slow_start(storm):
+    node, seconds = storm.pick_node(), storm.random.choice((0, 8, 18))
+    one = storm.lab.nodes[node]
+    with storm.event(f"the daemon of {node} restarts, {seconds} s slower than usual", away=(node,)):
+        before = one.daemon
+        os.kill(one.pid, signal.SIGHUP)
+        storm.wait(lambda: one.daemon not in ("", before), f"{node} starts a new daemon")
+        with _suspended(storm, node):
+            time.sleep(seconds)
+        storm.wait_until_back([node])
+
+
+def power_loss(storm):
+    node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
+    with storm.fault(f"{node} loses power for {seconds} s", [node], powerless=(node,)):
+        storm.lab.kill(node)
+        time.sleep(seconds)
+        storm.lab.start(node)
+
+
+def lost_quorum(storm):
+    nodes = sorted(storm.random.sample(storm.managers, 2))
+    with storm.fault(f"{' and '.join(nodes)} lose power for 25 s", nodes, powerless=tuple(nodes)):
+        for node in nodes:
+            storm.lab.kill(node)
+        time.sleep(10)
+        crash(storm)
+        time.sleep(15)
+        for node in nodes:
+            storm.lab.start(node)
+
+
+def crash(storm):
+    choice = storm.random.random()
+    if runs := sorted(storm.record.alive(WEB.name), key=lambda run: run.slot):
+        run = runs[int(choice * len(runs))]
+        with storm.event(f"{run} crashes", disturbs=True):
+            storm.witness.crash(run)
+
+
+def reboot(storm):
+    node = storm.pick_node()
+    with storm.event(f"{node} reboots in order", drained=(node,)):
+        storm.flota("node", "handover", on=node)
+        # A load balancer in front of the cluster would stop asking the node now.
+        with storm.event(f"{node} is off", silent=(node,), away=(node,)):
+            storm.lab.kill(node)
+            storm.lab.start(node)
+            storm.wait_until_back([node])
+
+
+def drain(storm):
+    node = storm.pick_node()
+    with storm.event(f"{node} is drained", drained=(node,)):
+        storm.flota("node", "update", "--availability", "drain", node)
+        storm.wait(lambda: all(run.node != node for run in storm.record.alive()), f"{node} is drained")
+        storm.flota("node", "update", "--availability", "active", node)
+
+
+def deploy(storm):
+    """Begin an update, which the next fault then hits."""
+    name = storm.random.choice([WEB.name, WEB.name, *WORKLOADS])
+    broken = storm.random.random() < 0.3
+    if any(one.service == name and not one.verdict for one in storm.record.deploys):
+        return
+    version = f"{'broken' if broken else 'v'}{len(storm.record.deploys) + 1}"
+    with storm.event(f"{name} is updated to {version}"):
+        storm.record.deploys.append(Deploy(name, version, broken, now()))
+        storm.flota(
+            "service", "update", "--detach", f"--env-add=VERSION={version}", *WORKLOADS[name].update_flags(), name
+        )
+
+
+def job(storm):
+    """Begin a job, on the node that the next fault hits."""
+    name = f"job{len(storm.record.jobs) + 1}"
+    with storm.event(f"{name} is created"):
+        storm.record.jobs.append(name)
+        storm.create(workloads.job(name))
+        if storm.wait(lambda: storm.record.runs_of(name), f"{name} starts"):
+            storm.next_node = storm.record.runs_of(name)[0].node
+
+
+def _partition(storm, nodes, seconds):
+    storm.lab.partition(nodes, storm.others(nodes))
+    time.sleep(seconds)
+    storm.lab.heal()
+
+
+@contextmanager
+def _suspended(storm, node):
+    """Suspend flota's processes on a node of the lab. Containers have their own PID namespaces, and run on."""
+    init = Path(f"/proc/{storm.lab.nodes[node].pid}")
+    identity = [(init / link).readlink() for link in ("ns/pid", "exe")]
+    handles = []
+    try:
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if process != init and [(process / link).readlink() for link in ("ns/pid", "exe")] == identity:
+                    handles.append(os.pidfd_open(int(process.name)))
+                    signal.pidfd_send_signal(handles[-1], signal.SIGSTOP)
+        yield
+    finally:
+        for handle in handles:
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(handle, signal.SIGCONT)
+            os.close(handle)
+
+
+# Each round begins one piece of work, and then has one fault.
+WORK = (deploy, job)
+FAULTS = (
+    *(cut, cut, cut_one_way, cut_leader, cut_managers, flap, stall, slow_start),
+    *(power_loss, lost_quorum, crash, reboot, drain),
+)

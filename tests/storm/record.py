@@ -1,0 +1,117 @@
+"""What happened in a storm, as its programs and clients saw it. The checks read nothing else.
+
+Times are seconds since this machine booted: containers read the same clock from /proc/uptime.
+"""
+
+import math
+import time
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+
+def now():
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+@dataclass
+class Run:
+    """One start of a container's program."""
+
+    id: str
+    service: str
+    slot: str
+    node: str
+    version: str
+    started: float
+    # When it got its stop signal.
+    told: float | None = None
+    # When it said that it ends; for one that was killed, when it was last seen alive.
+    ended: float = math.inf
+    # None: it was killed, or still runs.
+    status: int | None = None
+    # The storm itself killed it.
+    crashed: bool = False
+
+    def serves(self, moment):
+        return self.started <= moment < (self.ended if self.told is None else self.told)
+
+    def __str__(self):
+        return f"{self.service}.{self.slot} ({self.version}, task {self.id[:12]}) on {self.node}"
+
+
+@dataclass
+class Event:
+    """Something that the storm did, from `began` until it was undone and the nodes were back."""
+
+    what: str
+    began: float
+    ended: float = math.inf
+    # Nodes that the managers cannot hear meanwhile.
+    silent: tuple[str, ...] = ()
+    # Nodes that are not asked for requests meanwhile, and whose containers others may not reach.
+    away: tuple[str, ...] = ()
+    # Nodes whose containers died at its beginning.
+    powerless: tuple[str, ...] = ()
+    # Nodes whose containers flota was asked to move.
+    drained: tuple[str, ...] = ()
+    # Whether requests may fail in the seconds after it begins and ends. Planned work has no such excuse.
+    disturbs: bool = False
+
+    def covers(self, moment, after=0.0):
+        return self.began <= moment <= self.ended + after
+
+
+@dataclass
+class Deploy:
+    """An update of a service to `version`; a `broken` version exits at once."""
+
+    service: str
+    version: str
+    broken: bool
+    began: float
+    ended: float = math.inf
+    # "completed", "rollback_completed", …; empty while there is none.
+    verdict: str = ""
+
+
+@dataclass
+class Request:
+    node: str
+    began: float
+    ended: float
+    error: str
+
+
+@dataclass
+class Record:
+    began: float = field(default_factory=now)
+    # When the storm began to remove its services.
+    ended: float = math.inf
+    runs: dict[str, Run] = field(default_factory=dict)
+    events: list[Event] = field(default_factory=list)
+    deploys: list[Deploy] = field(default_factory=list)
+    requests: list[Request] = field(default_factory=list)
+    jobs: list[str] = field(default_factory=list)
+    # Rows that the database acknowledged, with the time; and those that it has in the end.
+    acknowledged: dict[str, float] = field(default_factory=dict)
+    stored: set[str] = field(default_factory=set)
+    # Findings of the last steps, as (time, text).
+    unrecovered: list[tuple[float, str]] = field(default_factory=list)
+    leftovers: list[tuple[float, str]] = field(default_factory=list)
+    defects: list[tuple[float, str]] = field(default_factory=list)
+
+    def runs_of(self, service):
+        return [run for run in list(self.runs.values()) if run.service == service]
+
+    def alive(self, service=None):
+        return [run for run in list(self.runs.values()) if run.ended == math.inf and service in (None, run.service)]
+
+    def clock(self, moment):
+        """A time for people: minutes and seconds since the storm began."""
+        minutes, seconds = divmod(max(0.0, moment - self.began), 60)
+        return f"{minutes:02.0f}:{seconds:04.1f}"
+
+    @staticmethod
+    def time_of_day(moment):
+        """A time as the nodes' logs have it."""
+        return datetime.fromtimestamp(time.time() - now() + moment, UTC).strftime("%H:%M:%S.%f")[:-4]

@@ -1,0 +1,274 @@
+"""One storm: creates the workloads, watches them while faults happen, and collects what the checks need."""
+
+import http.client
+import itertools
+import json
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from datetime import datetime
+from random import Random
+
+import grpc
+
+from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
+from flota.v1.local_pb2 import AgentStatusRequest
+from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
+from tests.storm import workloads
+from tests.storm.record import Event, Record, Request, now
+from tests.storm.witness import Witness
+from tests.storm.workloads import WEB_PORT, WORKLOADS
+
+_REQUESTS_A_SECOND = 10
+_REQUEST_SECONDS = 5.0
+# Seconds for anything that has to come about. A manager that suspects itself waits for a minute.
+_PATIENCE = 120.0
+_UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+
+
+class Storm:
+    def __init__(self, swarm, folder, seed):
+        self.swarm, self.lab, self.folder = swarm, swarm.lab, folder
+        self.random = Random(seed)
+        self.record = Record()
+        self.witness = Witness(folder, self.record)
+        self.managers = [name for name in self.lab.nodes if name.startswith("m")]
+        # The node that the next fault shall hit, if it hits one.
+        self.next_node = None
+        self._entries = itertools.cycle(self.lab.nodes.values())
+
+    def run(self, seconds, faults, work):
+        with _repeated(self.witness.look, 0.1):
+            self._begin()
+            with _repeated(self._read_verdicts, 1.0):
+                with ThreadPoolExecutor(64) as clients, _repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND):
+                    self._rounds(now() + seconds, faults, work)
+                    self._recover()
+                self._read_rows()
+            self._remove_all()
+        self._read_logs()
+
+    # For faults.
+
+    @contextmanager
+    def event(self, what, **meaning):
+        event = Event(what, now(), **meaning)
+        self.record.events.append(event)
+        print(self.record.clock(event.began), what, flush=True)
+        yield event
+        event.ended = now()
+
+    @contextmanager
+    def fault(self, what, nodes, **meaning):
+        """An event in which `nodes` are silent and away. It lasts until they are back."""
+        with self.event(what, silent=tuple(nodes), away=tuple(nodes), disturbs=True, **meaning) as event:
+            yield event
+            self.wait_until_back(event.silent)
+
+    def pick_node(self):
+        chosen = self.random.choice(list(self.lab.nodes))
+        return self.next_node or chosen
+
+    def others(self, nodes):
+        return [name for name in self.lab.nodes if name not in nodes]
+
+    def leader(self):
+        def find():
+            return next((name for name, node in self._nodes().items() if node.manager_status.leader), None)
+
+        return self.wait(find, "a manager leads") or self.managers[0]
+
+    def flota(self, *arguments, on=None):
+        """Run a command until it succeeds, as a person would while the managers elect a leader."""
+        errors = []
+
+        def attempt():
+            done = self.lab.nodes[on or self._manager()].exec(["flota", *arguments], check=False)
+            errors.append(done.stderr.strip())
+            return done.returncode == 0 or "already exists" in done.stderr
+
+        if not self.wait(attempt, f"flota {' '.join(arguments[:2])} succeeds", step=2.0):
+            raise RuntimeError(f"flota {' '.join(arguments)}: {errors[-1]}")
+
+    def create(self, workload):
+        self.flota("service", "create", *workload.arguments(self.folder))
+
+    def wait(self, check, what, step=0.25):
+        """What `check` returns once that is true. If it never is, that is a finding, and the result is None."""
+        limit = now() + _PATIENCE
+        while now() < limit:
+            with suppress(grpc.RpcError):
+                if found := check():
+                    return found
+            time.sleep(step)
+        self.record.unrecovered.append((now(), f"not within {_PATIENCE:.0f} s: {what}"))
+        return None
+
+    def wait_until_back(self, nodes):
+        def is_back(name):
+            has_session = self.swarm.agent(name).Status(AgentStatusRequest(), timeout=2).session
+            return has_session and self._nodes()[name].status.state == NODE_STATE_READY
+
+        self.wait(lambda: all(map(is_back, nodes)), f"{', '.join(nodes)} back in the swarm")
+
+    # The steps.
+
+    def _begin(self):
+        self.flota("network", "create", "--driver", "overlay", workloads.NETWORK)
+        for workload in WORKLOADS.values():
+            self.create(workload)
+        self._wait_until_whole()
+        if self.record.unrecovered:
+            raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
+        self.record.began = now()
+
+    def _rounds(self, end, faults, work):
+        for fault, piece in zip(self._shuffled(faults), self._shuffled(work), strict=False):
+            if now() >= end:
+                return
+            self.next_node = None
+            piece(self)
+            time.sleep(self.random.uniform(0, 2))
+            fault(self)
+            time.sleep(self.random.uniform(6, 10))
+
+    def _shuffled(self, choices):
+        """All of them in a random order, again and again: a short storm has as many kinds as it can."""
+        while True:
+            yield from self.random.sample(choices, len(choices))
+
+    def _recover(self):
+        with self.event("the faults are over"):
+            self.wait_until_back(list(self.lab.nodes))
+            self.wait(lambda: all(one.verdict for one in self.record.deploys), "every update ends")
+            self.wait(lambda: all(map(self._has_succeeded, self.record.jobs)), "every job succeeds")
+            self._wait_until_whole()
+
+    def _has_succeeded(self, job):
+        return any(run.status == 0 for run in self.record.runs_of(job)) and not self.record.alive(job)
+
+    def _wait_until_whole(self):
+        for workload in WORKLOADS.values():
+            count = workload.replicas or len(self.lab.nodes)
+            completed = [
+                one for one in self.record.deploys if (one.service, one.verdict) == (workload.name, "completed")
+            ]
+            version = completed[-1].version if completed else "v0"
+
+            def is_whole(name=workload.name, count=count, version=version):
+                versions = [run.version for run in self.record.alive(name) if run.told is None]
+                return versions == [version] * count and self.swarm.running(name, self._manager()).total() == count
+
+            self.wait(is_whole, f"{workload.name} has exactly {count} containers, of {version}", step=1.0)
+        since = now()
+        self.wait(lambda: max(self._acknowledged().values(), default=0) > since, "the database takes rows")
+
+    def _acknowledged(self):
+        file = self.folder / "acknowledged"
+        lines = file.read_text().split("\n")[:-1] if file.exists() else []
+        return {row: float(moment) for moment, row in map(str.split, lines)}
+
+    def _read_rows(self):
+        self.record.acknowledged = self._acknowledged()
+        self.create(workloads.dump())
+        if self.wait((self.folder / "stored").exists, "the database lists its rows"):
+            self.record.stored = set((self.folder / "stored").read_text().split())
+
+    def _remove_all(self):
+        self.record.ended = now()
+        with self.event("the services are removed"):
+            self.flota("service", "rm", *(service.spec.annotations.name for service in self._services()))
+            limit = now() + 60
+            while (left := list(self._leftovers())) and now() < limit:
+                time.sleep(1)
+        self.record.leftovers = [(now(), one) for one in left]
+
+    def _leftovers(self):
+        yield from (f"{run} still runs" for run in self.record.alive())
+        for task in self.swarm.control(self._manager()).ListTasks(ListTasksRequest(), timeout=30).tasks:
+            yield f"the managers still have task {task.id} of {task.service_annotations.name}"
+        for node in self.lab.nodes.values():
+            run = node.run_directory / "flota"
+            # Networks stay for a minute after their last task, and namespaces for the next tasks are kept ready.
+            namespaces = [path for path in run.glob("netns/*") if path.name.isalnum()]
+            for path in (*run.glob("tasks/*"), *node.disk.glob("flota/tasks/*"), *namespaces):
+                yield f"{node.name} still has {path}"
+
+    def _read_logs(self):
+        booted = time.time() - now()
+        for node in self.lab.nodes.values():
+            for line in (node.disk / "log").read_text(errors="replace").splitlines():
+                if "Traceback (most recent call last)" in line or "internal error" in line:
+                    moment = now()
+                    with suppress(ValueError, KeyError):
+                        moment = datetime.fromisoformat(json.loads(line)["timestamp"]).timestamp() - booted
+                    self.record.defects.append((moment, f"{node.name}: {line[:150]} … {line[-150:]}"))
+
+    # What goes on all the time.
+
+    def _ask(self, clients):
+        away = self._away()
+        node = next(node for node in self._entries if node.name not in away)
+        clients.submit(lambda: self.record.requests.append(_request(node)))
+
+    def _read_verdicts(self):
+        if not (waiting := {one.service: one for one in self.record.deploys if not one.verdict}):
+            return
+        with suppress(grpc.RpcError):
+            for service in self._services(limit=2):
+                deploy, state = waiting.get(service.spec.annotations.name), service.update_status.state
+                if deploy is None or state in _UNFINISHED:
+                    continue
+                # Otherwise it is still the verdict of the update before.
+                if service.update_status.started_at.ToNanoseconds() / 1e9 > time.time() - (now() - deploy.began):
+                    deploy.ended = now()
+                    deploy.verdict = UpdateStatus.State.Name(state).removeprefix("STATE_").lower()
+                    print(
+                        self.record.clock(now()), f"  {deploy.service} {deploy.version}: {deploy.verdict}", flush=True
+                    )
+
+    def _away(self):
+        return {node for event in list(self.record.events) if event.covers(now()) for node in event.away}
+
+    def _manager(self):
+        away = self._away()
+        return next((name for name in self.managers if name not in away), self.managers[0])
+
+    def _nodes(self):
+        return self.swarm.nodes(self._manager(), limit=2)
+
+    def _services(self, limit=30):
+        return self.swarm.control(self._manager()).ListServices(ListServicesRequest(), timeout=limit).services
+
+
+def _request(node):
+    began = now()
+    connection = http.client.HTTPConnection(node.address, WEB_PORT, timeout=_REQUEST_SECONDS)
+    try:
+        connection.request("GET", "/")
+        answer = connection.getresponse()
+        error = "" if answer.read() == b"storm\n" else f"a wrong answer with status {answer.status}"
+    except (OSError, http.client.HTTPException) as failure:
+        error = str(failure) or type(failure).__name__
+    finally:
+        connection.close()
+    return Request(node.name, began, now(), error)
+
+
+@contextmanager
+def _repeated(step, seconds):
+    """Call `step` on a thread while the block lasts. Its error ends the storm: a blind observer would report zeros."""
+    over = threading.Event()
+
+    def repeat():
+        while not over.wait(seconds):
+            step()
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(repeat)
+        try:
+            yield
+        finally:
+            over.set()
+        running.result()

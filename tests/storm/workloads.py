@@ -1,0 +1,114 @@
+"""The services of a storm. To add one, add a row to WORKLOADS: it is created, deployed, checked and removed."""
+
+from dataclasses import dataclass
+
+NETWORK = "storm"
+WEB_PORT = 8080
+# Seconds of silence after which a single replica gets a stand-in by default (docs/failures.md).
+LOST_AFTER = 15.0
+
+
+@dataclass(frozen=True)
+class Workload:
+    name: str
+    # A shell script, which witness.sh runs.
+    script: str
+    image: str = "busybox:latest"
+    # None: one on every node.
+    replicas: int | None = 1
+    flags: tuple[str, ...] = ()
+    order: str = "stop-first"
+    # The signal that stops the program, and seconds that the container needs after the program's end.
+    stop: str = "TERM"
+    linger: int = 0
+    # Whether two of its containers must never run at once.
+    single_writer: bool = False
+
+    def arguments(self, folder):
+        """Those of `flota service create`."""
+        variables = {
+            "TASK": "{{.Task.ID}}",
+            "SLOT": "{{.Task.Slot}}" if self.replicas else "0",
+            "NODE": "{{.Node.Hostname}}",
+            "SERVICE": self.name,
+            "VERSION": "v0",
+            "STOP": self.stop,
+            "LINGER": self.linger,
+        }
+        return [
+            *("--detach", "--name", self.name, "--network", NETWORK, "--restart-delay", "1s"),
+            *(("--replicas", str(self.replicas)) if self.replicas else ("--mode", "global")),
+            *(f"--env={name}={value}" for name, value in variables.items()),
+            *("--mount", f"type=bind,source={folder},target=/storm", "--stop-grace-period", "30s"),
+            *self.flags,
+            *(self.image, "sh", "/storm/witness.sh", self.script),
+        ]
+
+    def update_flags(self):
+        return [f"--{kind}-order={self.order}" for kind in ("update", "rollback")] + [
+            "--update-failure-action=rollback",
+            "--update-monitor=3s",
+            "--rollback-monitor=3s",
+        ]
+
+
+_DATABASE = """
+if [ ! -d /data/cluster ]; then
+  rm -rf /data/new
+  initdb --pgdata=/data/new --auth=trust --no-locale --no-sync >/dev/null || exit
+  echo 'host all all all trust' >>/data/new/pg_hba.conf
+  echo 'create table entries (id text primary key)' | postgres --single -D /data/new postgres >/dev/null || exit
+  mv /data/new /data/cluster
+fi
+exec postgres -D /data/cluster -c listen_addresses=* -c shared_buffers=8MB -c jit=off -c autovacuum=off
+"""
+_PSQL = "PGCONNECT_TIMEOUT=3 timeout 10 psql -h db -U postgres -qAt"
+_CLIENT = f"""
+while sleep 0.5; do
+  read -r time _ </proc/uptime
+  {_PSQL} -c "insert into entries values ('$TASK-$time')" && echo "$time $TASK-$time" >>/storm/acknowledged
+done
+"""
+_IDLE = "exec sleep 2147483647"
+
+WEB = Workload(
+    "web",
+    "exec nginx",
+    "storm/nginx:latest",
+    replicas=4,
+    order="start-first",
+    stop="QUIT",
+    flags=(
+        *("--publish", f"{WEB_PORT}:80", "--health-cmd", "wget -qO /dev/null 127.0.0.1", "--health-interval", "10s"),
+        *("--health-start-period", "60s", "--health-start-interval", "500ms"),
+    ),
+)
+WORKLOADS = {
+    one.name: one
+    for one in (
+        WEB,
+        Workload(
+            "db",
+            _DATABASE,
+            "storm/postgres:latest",
+            stop="INT",
+            linger=3,
+            single_writer=True,
+            flags=("--mount", "source=db,target=/data,affinity=node", "--constraint", "node.role==worker"),
+        ),
+        Workload("client", _CLIENT, "storm/postgres:latest"),
+        # Free to move, like a program whose data is on shared storage.
+        Workload("single", _IDLE, linger=3, single_writer=True),
+        Workload("agent", _IDLE, replicas=None),
+    )
+}
+
+
+def job(name):
+    return Workload(name, "sleep 5", flags=("--mode", "replicated-job"))
+
+
+def dump():
+    """A job that writes the database's rows to /storm/stored."""
+    script = f"{_PSQL} -c 'select id from entries' >/storm/stored.new && mv /storm/stored.new /storm/stored"
+    return Workload("dump", script, "storm/postgres:latest", flags=("--mode", "replicated-job"))

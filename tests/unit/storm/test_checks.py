@@ -1,0 +1,72 @@
+"""Each check of the storm finds the harm that it is named for, and nothing in a storm without harm."""
+
+import math
+
+import pytest
+
+from tests.storm import checks
+from tests.storm.record import Deploy, Event, Record, Request, Run
+
+
+def run(name, node="w1", started=0.0, told=None, ended=math.inf, status=None, version="v0"):
+    service, slot = name.split(".")
+    return Run(f"{name}{node}{started}", service, slot, node, version, started, told, ended, status)
+
+
+def stopped(name, at=50.0, **more):
+    return run(name, told=at, ended=at + 3, status=0, **more)
+
+
+def cut(seconds):
+    return Event("cut", 40.0, 40.0 + seconds, silent=("w1",), away=("w1",), disturbs=True)
+
+
+def record(*runs, **more):
+    return Record(began=0.0, runs={one.id: one for one in runs}, **more)
+
+
+DRAIN = Event("drain", 40.0, 60.0, drained=("w1",))
+POWER = Event("power", 50.0, 60.0, powerless=("w1",))
+SUCCEEDED = run("job1.0", started=38.0, ended=43.0, status=0)
+CASES = [
+    (checks.stopped_without_need, 1, record(stopped("agent.0"), run("agent.0", "w2"), events=[cut(10)])),
+    (checks.stopped_without_need, 0, record(stopped("agent.0"), events=[DRAIN])),
+    (checks.stopped_without_need, 1, record(stopped("web.1"), run("web.2"), events=[DRAIN])),
+    (checks.stopped_without_need, 0, record(stopped("web.1"), run("web.1", "w2", 45.0))),
+    (checks.stopped_without_need, 1, record(stopped("web.1"), run("web.1", "w2", 51.0))),
+    (checks.stopped_without_need, 1, record(run("db.1", ended=50.0))),
+    (checks.stopped_without_need, 0, record(run("db.1", ended=50.0), events=[POWER])),
+    (checks.stopped_without_need, 0, record(stopped("db.1"), deploys=[Deploy("db", "v1", False, 45.0)])),
+    (checks.stopped_without_need, 1, record(stopped("db.1"), deploys=[Deploy("db", "broken", True, 5.0, 20.0)])),
+    (checks.two_writers, 1, record(stopped("db.1", 70.0), run("db.1", "w1", 71.0), events=[cut(30)])),
+    (checks.two_writers, 0, record(stopped("db.1", 70.0), run("db.1", "w1", 73.0))),
+    (checks.two_writers, 1, record(run("single.1"), run("single.1", "w2", 44.0), events=[cut(30)])),
+    (checks.two_writers, 0, record(run("single.1"), run("single.1", "w2", 55.0), events=[cut(30)])),
+    (checks.rows_lost, 1, record(acknowledged={"a": 1.0, "b": 2.0}, stored={"a", "c"})),
+    (checks.jobs_run_twice, 1, record(SUCCEEDED, run("job1.0", "w2", 49.0), jobs=["job1"], events=[cut(8)])),
+    (checks.jobs_run_twice, 0, record(SUCCEEDED, run("job1.0", "w2", 55.0), jobs=["job1"], events=[cut(30)])),
+    (checks.requests_failed, 0, record(requests=[Request("w2", 42.0, 47.0, "timed out")], events=[cut(30)])),
+    (checks.requests_failed, 1, record(requests=[Request("w2", 50.0, 55.0, "timed out")], events=[cut(30)])),
+    (checks.requests_failed, 1, record(requests=[Request("w2", 41.0, 41.1, "refused")], events=[DRAIN])),
+    (checks.updates_without_verdict, 1, record(deploys=[Deploy("web", "v1", False, 1.0)])),
+    (checks.updates_without_verdict, 1, record(deploys=[Deploy("web", "v1", False, 1.0, 9.0, "completed")])),
+    (checks.updates_without_verdict, 1, record(run("web.1"), deploys=[Deploy("web", "v0", True, 0, 9, "completed")])),
+    (checks.updates_without_verdict, 0, record(run("web.1"), deploys=[Deploy("web", "v0", False, 0, 9, "completed")])),
+]
+
+
+@pytest.mark.parametrize(("check", "count", "happened"), CASES)
+def test_a_check_counts_harm_and_only_harm(check, count, happened):
+    assert len(list(check(happened))) == count
+
+
+def test_the_report_says_what_happened_when():
+    text, well = checks.report(record(stopped("db.1"), events=[cut(10)]))
+    assert not well
+    assert "after 00:40.0 cut:\n    00:50.0 db.1" in text
+
+
+def test_a_storm_in_which_nothing_ran_does_not_pass():
+    text, well = checks.report(record())
+    assert not well
+    assert "nothing was checked" in text
