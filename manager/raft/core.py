@@ -27,7 +27,9 @@ ignores candidates (4.2.3), unless that leader asked one to stand (3.10): leases
 heard from a quorum for election_ticks steps down (check-quorum, 6.2): its clients then look for the new leader. A new
 leader appends an empty entry of its own term, which makes what came before committable (3.6.2) and reads possible
 (6.4). To transfer leadership, the leader brings the successor's log up to date, takes no proposals meanwhile, and tells
-it to stand at once (3.10). If the successor does not win within election_ticks, the leader takes proposals again.
+it to stand at once (3.10), again after each heartbeat: it may have a change of the group to apply first. If the
+successor does not answer within election_ticks, or does not win within ten times that (its disk may be slow), the
+leader takes proposals again. A candidate's election timeout begins when its own vote is on disk.
 Everything that belongs to one term of a leader is forgotten in `_reset`, so no rule can rest on a term that is over.
 
 Replication (3.5). The leader sends each follower the entries after the last one they agree on; a follower accepts them
@@ -37,6 +39,10 @@ disk, but only entries of the leader's own term are counted; earlier ones follow
 leader's own disk counts like any other (10.2.1). Committed entries are never removed: `RaftLog.append` refuses to
 truncate below the commit index (3.6.3). Proposals are refused while too many bytes wait to be committed: a leader that
 lost its followers must not fill its memory.
+
+Raft assumes that a disk keeps what was written; a machine that is put back to a snapshot does not. So a heartbeat names
+the term of the entry that it commits. A follower that lacks this entry commits nothing and rejects the heartbeat, and
+the leader finds out anew where its log ends.
 
 Changes of the membership (4) are proposed as entries; membership.py says what they make of a configuration. Rules that
 keep two majorities from deciding independently:
@@ -77,6 +83,8 @@ _AFTER_PERSIST = (
     RaftMessage.TYPE_PRE_VOTE_RESPONSE,
 )
 _FROM_LEADER = (RaftMessage.TYPE_APPEND, RaftMessage.TYPE_HEARTBEAT, RaftMessage.TYPE_SNAPSHOT)
+# Election timeouts for a transfer to a member that answers: it has up to three writes to do.
+_SLOW_TRANSFER = 10
 
 
 class Role(Enum):
@@ -220,6 +228,9 @@ class Raft:
         self._ticks_without_leader += 1
         if self.role is Role.LEADER:
             self._tick_leader()
+        elif self.role is Role.CANDIDATE and self.id not in self._votes:
+            # Its requests for votes wait for its disk.
+            self._elapsed = 0
         elif self._elapsed >= self._timeout and self._may_campaign():
             self._elapsed = 0
             self._campaign(pre=True)
@@ -315,7 +326,8 @@ class Raft:
         if to not in self.conf.voters:
             raise ProposalRefused(f"{to} is not a voter")
         self.transferee = to
-        self._elapsed = 0
+        self._elapsed = self._transfer_timeouts = 0
+        self._transferee_answered = False
         if not self._send_timeout_now_if_caught_up(to):
             self._send_append(to)
 
@@ -410,7 +422,8 @@ class Raft:
             self.term, self.voted_for = term, NO_MEMBER
         self.leader = NO_MEMBER
         self.transferee = NO_MEMBER
-        self._elapsed = self._heartbeat_elapsed = 0
+        self._transferee_answered = False
+        self._elapsed = self._heartbeat_elapsed = self._transfer_timeouts = 0
         # Random, so that elections seldom collide (3.4).
         self._timeout = self._random.randint(self.config.election_ticks, 2 * self.config.election_ticks - 1)
         self._votes: dict[int, bool] = {}
@@ -444,7 +457,9 @@ class Raft:
         self._heartbeat_elapsed += 1
         if self._elapsed >= self.config.election_ticks:
             self._elapsed = 0
-            self.transferee = NO_MEMBER
+            self._transfer_timeouts += 1
+            if not self._transferee_answered or self._transfer_timeouts >= _SLOW_TRANSFER:
+                self.transferee = NO_MEMBER
             # Check-quorum: a leader that cannot reach a majority must not go on (6.2).
             present = [id for id, progress in self.progress.items() if progress.active or id == self.id]
             if not has_quorum(self.conf, present):
@@ -628,6 +643,8 @@ class Raft:
             return
         was_blocked = progress.blocked()
         news = progress.acknowledged(message.index)
+        if news:
+            progress.match_term = self.log.term(message.index) or 0
         if progress.state is ProgressState.PROBE or (
             progress.state is ProgressState.SNAPSHOT and progress.match >= self.log.first_index - 1
         ):
@@ -692,14 +709,22 @@ class Raft:
         for id, progress in self.progress.items():
             if id != self.id:
                 # Never beyond its match index: the rest of its log may conflict with ours (3.5).
-                self._send(id, RaftMessage.TYPE_HEARTBEAT, commit=min(progress.match, committed), context=context)
+                commit = min(progress.match, committed)
+                term = self.log.term(commit) or progress.match_term
+                self._send(id, RaftMessage.TYPE_HEARTBEAT, commit=commit if term else 0, log_term=term, context=context)
         # A single member gets no answers, and needs none.
         self._answer_confirmed_reads()
 
     def _on_heartbeat(self, message: RaftMessage) -> None:
         self._heard_from_leader(message)
-        self.log.committed = max(self.log.committed, min(message.commit, self.log.last_index))
-        self._send(self.leader, RaftMessage.TYPE_HEARTBEAT_RESPONSE, context=message.context)
+        lost = False
+        if message.commit > self.log.committed:
+            term = self.log.term(message.commit)
+            # Leaders of older releases name no term.
+            lost = term is None or message.log_term not in (0, term)
+            if not lost:
+                self.log.committed = message.commit
+        self._send(self.leader, RaftMessage.TYPE_HEARTBEAT_RESPONSE, context=message.context, reject=lost)
 
     def _on_heartbeat_response(self, message: RaftMessage) -> None:
         sender = sender_of(message)
@@ -708,6 +733,11 @@ class Raft:
             return
         progress.active = True
         progress.paused = False
+        if message.reject:
+            progress.lost_entries()
+        if sender == self.transferee:
+            self._transferee_answered = True
+            self._send_timeout_now_if_caught_up(sender)
         # One that is probed is asked where its log ends, also when nothing is new: it may be a learner that waits to be
         # made a voter, and only its answer ends the probing (as in etcd).
         if progress.match < self.log.last_index or progress.state is ProgressState.PROBE:

@@ -400,17 +400,20 @@ class RaftNode:
             raise NotLeader(self.leader_address)
         target = self.changes.transferee(node_id)
         term = self.raft.term
+        # The answer shows that the successor is there, before its disk keeps it busy.
+        self.raft.begin_round()
         try:
             self.raft.transfer_leadership(target)
         except core.ProposalRefused as error:
             raise RaftError(str(error)) from None
         self._wake.set()
-        try:
-            async with asyncio.timeout(self.config.election * 2):
-                while self.raft.role is Role.LEADER and self.raft.term == term:
+        while self.raft.role is Role.LEADER and self.raft.term == term:
+            try:
+                async with asyncio.timeout(self.config.election * 2):
                     await self._changed.wait()
-        except TimeoutError:
-            raise RaftError("leadership could not be handed on in time") from None
+            except TimeoutError:
+                if self.raft.transferee != target or self._stopping or self.removed.is_set():
+                    raise RaftError("leadership could not be handed on in time") from None
 
     async def remove_member(self, node_id: str) -> None:
         """Take a node out of the group (a node that is no member is fine). Raises MembershipRefused, RaftError."""

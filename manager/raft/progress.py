@@ -28,6 +28,8 @@ class Progress:
 
     next: int
     match: int = 0
+    # The term of that entry, for when the leader's log has it no longer; 0 = unknown.
+    match_term: int = 0
     state: ProgressState = ProgressState.PROBE
     # It answered since the last check of the quorum.
     active: bool = False
@@ -88,6 +90,12 @@ class Progress:
         self.next = max(min(index, hint + 1), self.match + 1)
         self.paused = False
         return True
+
+    def lost_entries(self) -> None:
+        """The follower lacks entries that it has acknowledged: nothing is certain of its log any longer."""
+        if self.match and self.state is not ProgressState.SNAPSHOT:
+            self.become_probe()
+        self.match = self.match_term = 0
 
     def become_probe(self) -> None:
         """Find out again where its log ends."""

@@ -347,7 +347,9 @@ class RaftMessage(_message.Message):
     to: _builtins.int
     term: _builtins.int
     log_term: _builtins.int
-    """Append: term and index of the entry before entries. Votes: of the candidate's last entry."""
+    """Append: term and index of the entry before entries. Votes: of the candidate's last entry. Heartbeat: the term of
+    the entry at commit; a follower that lacks it answers with reject.
+    """
     index: _builtins.int
     commit: _builtins.int
     reject: _builtins.bool
