@@ -11,6 +11,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Iterator, Set
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,6 +27,7 @@ _ATTRIBUTE = struct.Struct("=HH")
 _BODY = _HEADER.size + _FAMILY.size
 _KIND = 0x3FFF  # without the flags of nested attributes
 _ORIGINAL, _REPLY = 1, 2  # CTA_TUPLE_…
+_ID, _ZONE = 12, 18  # CTA_ID, CTA_ZONE
 _ADDRESSES, _PROTOCOL = 1, 2  # CTA_TUPLE_IP, CTA_TUPLE_PROTO
 _BUFFER = 256 * 1024
 # Of the namespace that the reading thread is in.
@@ -42,7 +44,11 @@ class _Way(NamedTuple):
 
 
 class _Connection(NamedTuple):
-    """`key` is the original direction as the kernel encoded it: a delete request must contain it."""
+    """`key` names the entry in a delete request: its reply direction, id and zone, as the kernel encoded them.
+
+    Never the original direction: between listing and deleting, a client may use its source port again, for a connection
+    to another task.
+    """
 
     original: _Way
     reply: _Way
@@ -57,19 +63,31 @@ def end_connections(addresses: Set[str]) -> None:
 
 
 def end_untranslated(ports: Set[tuple[int, int]], addresses: Set[str] = frozenset()) -> None:
-    """Delete entries without NAT for these (IP protocol, port), at `addresses` (none: any).
+    """Delete entries without NAT for these (IP protocol, port), at `addresses` (none: any of this namespace).
 
     A client that sends datagrams continuously from one port has such an entry from before the port was published, and
     would never reach a task.
     """
     only = {ipaddress.ip_address(address).packed for address in addresses}
+    is_ours = only.__contains__ if only else cache(_is_local)
 
     def meant(one: _Connection) -> bool:
         there, back = one.original, one.reply
         untranslated = (there.source, there.destination) == (back.destination, back.source)
-        return untranslated and (there.protocol, there.port) in ports and (not only or there.destination in only)
+        return untranslated and (there.protocol, there.port) in ports and is_ours(there.destination)
 
     _forget(meant)
+
+
+def _is_local(address: bytes) -> bool:
+    """Whether the address is this namespace's. A connection to the same port of another machine must stay."""
+    family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
+    with socket.socket(family, socket.SOCK_DGRAM) as trial:
+        try:
+            trial.bind((socket.inet_ntop(family, address), 0))
+        except OSError as error:
+            return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def _forget(meant: Callable[[_Connection], bool]) -> None:
@@ -127,10 +145,11 @@ def _connection(data: bytes, start: int, end: int) -> _Connection | None:
     key = b""
     for kind, begin, stop in _attributes(data, start, end):
         if kind == _ORIGINAL:
-            original, key = _way(data, begin, stop), data[begin - _ATTRIBUTE.size : stop]
+            original = _way(data, begin, stop)
         elif kind == _REPLY:
             reply = _way(data, begin, stop)
-            break
+        if kind in (_REPLY, _ZONE, _ID):
+            key += data[begin - _ATTRIBUTE.size : (stop + 3) & ~3]
     return _Connection(original, reply, key) if original is not None and reply is not None else None
 
 

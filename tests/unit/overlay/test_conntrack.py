@@ -21,12 +21,13 @@ def way(kind: int, source: str, destination: str, protocol: int, ports: tuple[in
     return attribute(kind, attribute(1, ip, 0x8000) + attribute(2, proto, 0x8000), 0x8000)
 
 
-def test_both_directions_and_the_kernels_own_words_for_the_first_are_read() -> None:
+def test_an_entry_is_named_by_its_reply_direction_zone_and_id() -> None:
     original = way(1, "192.0.2.9", "169.254.192.1", 6, (40000, 8080))
-    entry = original + way(2, "10.0.0.5", "192.0.2.9", 6, (80, 40000)) + attribute(3, b"\0\0\0\0")
+    reply, zone, id = way(2, "10.0.0.5", "192.0.2.9", 6, (80, 40000)), attribute(18, b"\0\7"), attribute(12, b"abcd")
+    entry = original + reply + zone + attribute(3, b"\0\0\0\0") + id
     found = conntrack._connection(entry, 0, len(entry))
     assert found is not None
-    assert found.key == original
+    assert found.key == reply + zone + id
     assert found.original == (socket.inet_aton("192.0.2.9"), socket.inet_aton("169.254.192.1"), 6, 8080)
     assert found.reply == (socket.inet_aton("10.0.0.5"), socket.inet_aton("192.0.2.9"), 6, 40000)
 
@@ -45,3 +46,15 @@ def test_a_refusal_is_one_line_unless_it_is_expected() -> None:
     conntrack._check(gone, 2)
     with pytest.raises(KernelRefused, match="connection tracking: No such file or directory"):
         conntrack._check(gone)
+
+
+def test_publishing_a_port_leaves_connections_to_that_port_of_other_machines(monkeypatch) -> None:
+    def untranslated(server: str) -> conntrack._Connection | None:
+        entry = way(1, "192.0.2.9", server, 17, (40000, 53)) + way(2, server, "192.0.2.9", 17, (53, 40000))
+        return conntrack._connection(entry, 0, len(entry))
+
+    meant = []
+    monkeypatch.setattr(conntrack, "_forget", meant.append)
+    conntrack.end_untranslated({(17, 53)})
+    assert meant[0](untranslated("127.0.0.1"))
+    assert not meant[0](untranslated("192.0.2.53"))
