@@ -1,8 +1,9 @@
 """Leaves a cluster.
 
 A manager first becomes a worker, the way `node demote` does it: out of the Raft group, never below what keeps a
-quorum. Then the node's tasks stop, and what makes it a member goes: node.json first, so that after a power failure the
-machine is either still a member or cleans up at its next start.
+quorum. Then the node's tasks stop, with their signal and grace period also when the leave is forced, and what makes it
+a member goes: node.json first, so that after a power failure the machine is either still a member or cleans up at its
+next start.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from flota.rpc.channels import node_channel
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable, error_from
 from flota.v1.control_pb2 import GetNodeRequest, ListNodesRequest, UpdateNodeRequest
 from flota.v1.control_pb2_grpc import ControlStub
-from flota.v1.local_pb2 import RemoveAllTasksRequest
+from flota.v1.local_pb2 import ListLocalTasksRequest, RemoveAllTasksRequest
 from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.objects_pb2 import ManagerStatus
 from flota.v1.objects_pb2 import Node as NodeObject
@@ -28,8 +29,8 @@ _log = structlog.get_logger("node")
 # Seconds for a leadership transfer, one membership change of the Raft group, and the role manager's reaction.
 _DEMOTION_LIMIT = 15.0
 _CALL = 5.0
-# For killing all tasks; their own grace has no limit.
-_KILL_LIMIT = 30.0
+# For removing all tasks, beyond their grace periods; more than the default one.
+_CLEAN_UP = 40.0
 _LOOK = 0.05
 _ATTEMPTS = 5
 
@@ -62,18 +63,18 @@ async def leave(node: Node, force: bool) -> None:
             if node.is_manager:
                 await _demote_or_fail(node, force)
             # From here on the work is completed even if the caller cancels.
-            await node.finish(_leave(node, kill=force))
+            await node.finish(_leave(node, force))
         finally:
             node.operation = ""
     _log.info("left the swarm")
 
 
-async def _leave(node: Node, kill: bool) -> None:
+async def _leave(node: Node, force: bool) -> None:
     await node.manager.stop()
     try:
         if node.worker.running:
-            limit = _KILL_LIMIT if kill else None
-            await AgentStub(node.worker.channel).RemoveAllTasks(RemoveAllTasksRequest(kill=kill), timeout=limit)
+            limit = await _stop_limit(node) if force else None
+            await AgentStub(node.worker.channel).RemoveAllTasks(RemoveAllTasksRequest(), timeout=limit)
     except (grpc.aio.AioRpcError, FlotaError) as error:
         # Another worker, which begins without a cluster, removes what it finds.
         reason = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
@@ -83,6 +84,12 @@ async def _leave(node: Node, kill: bool) -> None:
     node.forget()
     await node.run_outside_cluster()
     await node.forget_files()
+
+
+async def _stop_limit(node: Node) -> float:
+    """Seconds in which all tasks have stopped, unless the worker hangs: a forced leave must end even then."""
+    tasks = (await AgentStub(node.worker.channel).ListTasks(ListLocalTasksRequest(), timeout=_CLEAN_UP)).tasks
+    return _CLEAN_UP + max((task.spec.container.stop_grace_period.ToSeconds() for task in tasks), default=0)
 
 
 async def _demote_or_fail(node: Node, force: bool) -> None:

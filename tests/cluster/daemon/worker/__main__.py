@@ -27,6 +27,8 @@ from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.local_pb2 import (
     AgentStatusRequest,
     AgentStatusResponse,
+    ListLocalTasksRequest,
+    ListLocalTasksResponse,
     RemoveAllTasksRequest,
     RemoveAllTasksResponse,
     RemoveImageRequest,
@@ -64,6 +66,9 @@ class Agent(local_pb2_grpc.AgentServicer):
         answer = AgentStatusResponse(runtime="none", session=self.session is not None)
         answer.description.hostname = self.config.hostname
         return answer
+
+    async def ListTasks(self, request: ListLocalTasksRequest, context: Any) -> ListLocalTasksResponse:
+        return ListLocalTasksResponse()
 
     async def RemoveAllTasks(self, request: RemoveAllTasksRequest, context: Any) -> RemoveAllTasksResponse:
         self.removed = True
