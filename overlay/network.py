@@ -15,7 +15,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from random import Random, SystemRandom
@@ -37,6 +37,7 @@ from flota.overlay.kernel import libnftables, namespaces, sockets
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
 from flota.overlay.kernel_repair import KernelRepair
+from flota.overlay.liveness.probes import Probes
 from flota.overlay.load_balancing.loader import Balancer
 from flota.overlay.model import Model
 from flota.overlay.reconciler import Reconciler
@@ -122,6 +123,7 @@ class Network:
         self._threads = NamespaceThreads(self._underlay.home)
         self._balancer = Balancer(self._run_directory, self._threads, SystemRandom())
         self._publisher = Publisher(self._run_directory, self._threads, SystemRandom())
+        self.probes = Probes(self._run_directory, self._threads)
         self._proxies = Proxies(self._run_directory, self._underlay.home)
         self._wanted = DesiredState(self._model, self._tasks, self.encryption, self._underlay, self._node_id)
         self._reconciler = Reconciler(
@@ -178,6 +180,11 @@ class Network:
             self._wanted.inner_ports.update(ports)
             self._reconciler.touch(ingress)
             await self._reconciler.in_force()
+        return await self._ingress_namespace()
+
+    async def _ingress_namespace(self) -> IngressNamespace | None:
+        """The ingress network's own namespace, made ready for connections from there to tasks."""
+        ingress = self._wanted.ingress().keys()
         ways = (await self._kernel.call(self._segments.uplinks)).networks
         network_id = next((one for one in ingress if one in ways), None)
         if network_id is None:
@@ -190,6 +197,23 @@ class Network:
             await self._threads.inside(namespace, lambda: libnftables.load(firewall.inner_rules(near)))
             self._inner = place
         return place
+
+    async def answering(self, network_id: str, addresses: Collection[str]) -> set[str]:
+        """The addresses of tasks on a network that answer a probe from this node. Raises OverlayError, OSError."""
+        if network_id in self._wanted.ingress():
+            ingress = await self._ingress_namespace()
+            namespace = ingress.namespace if ingress is not None else None
+        else:
+            # The network's own namespace has the same address on every node, so answers would not come back to it.
+            tasks = self._wanted.tasks_on(network_id)
+            namespace = task_namespace(self._run_directory, tasks[0].id) if tasks else None
+        if namespace is None:
+            raise OverlayError(f"network {network_id} is not on this node")
+        return await self.probes.answering(namespace, addresses)
+
+    async def mute_unready(self) -> None:
+        """Have the tasks in `probes.unready`, and no others, drop other nodes' probes."""
+        await self.probes.mute(self._servers.keys())
 
     def keep_forwarding(self, ports: Iterable[int]) -> None:
         """Keep forwarding the ports that `forward_ports` of an earlier worker forwarded. After `start`."""
@@ -251,6 +275,8 @@ class Network:
                     revision != self._model.revision or task.endpoint.ports or not networks <= self._wanted.in_use()
                 )
                 self._serve(kept, sockets)
+                if task.id in self.probes.unready:
+                    await self.mute_unready()
                 if needs_round:
                     self._reconciler.touch(networks)
         node_address = ""
@@ -326,6 +352,7 @@ class Network:
             server = self._servers.pop(task_id, None)
             task = self._tasks.pop(task_id, None)
             self._balancer.forget(task_id)
+            self.probes.forget(task_id)
             self._publisher.release_ports(task_id)
             await self._proxies.remove(task_id)
             if server is not None:

@@ -26,6 +26,7 @@ from flota.worker.agent.managers import Managers
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.node_pressure import Gauge
 from flota.worker.agent.reporter import Reporter
+from flota.worker.autonomy import Autonomy
 from flota.worker.images.nodes import serving
 from flota.worker.images.nodes.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
@@ -56,7 +57,7 @@ class Enrolment:
         runtime: Runtime,
         shutting_down: Callable[[], bool],
     ) -> None:
-        """`takers` get the managers' assignments first, then `tasks`, which depend on them.
+        """`network` and `takers` get the managers' assignments first, then `tasks`, which depend on them.
 
         Raises OSError, ValueError when the identity cannot be read.
         """
@@ -84,11 +85,20 @@ class Enrolment:
         self._door.on_logs_change = self._logs.changed
         self._addresses = AddressHolder(self.identity, lambda: self.description.refresh_soon())
         self.description = Description(self._describe, self._gauge, self._has_other_devices)
-        self.session = Membership(
+        self.autonomy = Autonomy(
+            config.node_id or self.identity.node_id,
+            network,
+            (network.apply, self._door.apply),
+            self._reporter,
+            lambda: self.session.connected,
+        )
+        for task in tasks.all():
+            self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
+        self.session: Membership = Membership(
             self.identity,
             Managers(config.managers, SystemRandom(), config.join_addresses),
             self.description,
-            (*takers, tasks, self._door),
+            (self.autonomy, *takers, tasks),
             self._reporter,
             words,
             (self._logs.run, answering, self._door.sleepers.run),
@@ -116,6 +126,7 @@ class Enrolment:
             essential(self.session.run(), "the session with the managers"),
             essential(self._dispatch_messages(), "the managers' data about this node"),
             asyncio.create_task(lasting(self._door.run, "the front door")),
+            asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
         ]
         stack.push_async_callback(cancel, *running)
@@ -128,6 +139,7 @@ class Enrolment:
     def report(self, task_id: str, status: TaskStatus) -> None:
         """Report a task's status to the managers."""
         self._reporter.put(task_id, status)
+        self.autonomy.observed(task_id, status)
         self._logs.changed()
 
     def _access_logs(self) -> Iterator[TaskLog]:

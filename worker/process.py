@@ -152,7 +152,9 @@ class Worker:
         parts = TaskDependencies(
             self._images, self._runtime, self._bridges, self._secret_files, self._node, self._credentials
         )
-        self._tasks = Tasks(parts, self._journal, self._report, self._forgotten)
+        self._tasks = Tasks(
+            replace(parts, managers_take_over=self._managers_take_over), self._journal, self._report, self._forgotten
+        )
         self._containers = Containers(
             state / "containers", replace(parts, again=True), self._bridges, self._history, self._runtime
         )
@@ -199,7 +201,7 @@ class Worker:
             self._network,
             self._tasks,
             self._images,
-            (self._network, self._secret_files, self._attachments),
+            (self._secret_files, self._attachments),
             self.session_messages,
             self._reverse_calls.run,
             self._logs,
@@ -223,7 +225,7 @@ class Worker:
         # No manager will send assignments: only this node's local networks exist.
         for taker in (self._network, self._secret_files, self._attachments):
             taker.apply([], complete=True)
-        if count := await self._tasks.remove_all(kill=True):
+        if count := await self._tasks.remove_all(kill=False):
             _log.info("removed the tasks of the cluster that this machine left", tasks=count)
         await self._containers.stop_on_swarm_networks()
         await self._network.leave()
@@ -298,8 +300,14 @@ class Worker:
         self._index.changed()
 
     def _forgotten(self, task: Task) -> None:
+        if self._enrolment is not None:
+            self._enrolment.autonomy.forget(task.id)
         self._history.forgotten(task)
         self._index.changed()
+
+    async def _managers_take_over(self, task_id: str, status: TaskStatus, patience: float) -> bool:
+        # Without an enrolment the worker is still starting: it knows neither networks nor secrets for a restart.
+        return self._enrolment is None or await self._enrolment.autonomy.managers_take_over(task_id, status, patience)
 
     async def _credentials(self, task_id: str) -> str:
         return await self._enrolment.session.registry_auth(task_id) if self._enrolment is not None else ""

@@ -106,7 +106,7 @@ def _echo(address: str, size: int) -> float | None:
         packet = struct.pack("!BBH4s", family.asks, 0, 0, token) + payload
         if family is _FOUR:
             # The kernel does that for ICMPv6.
-            packet = packet[:2] + struct.pack("!H", _checksum(packet)) + packet[4:]
+            packet = packet[:2] + struct.pack("!H", checksum(packet)) + packet[4:]
         begun = time.monotonic()
         way.sendto(packet, (address, 0))
         while (left := begun + _PATIENCE - time.monotonic()) > 0:
@@ -119,7 +119,8 @@ def _echo(address: str, size: int) -> float | None:
     return None
 
 
-def _checksum(data: bytes) -> int:
+def checksum(data: bytes) -> int:
+    """The Internet checksum (RFC 1071)."""
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data[: len(data) & ~1])) + (
         data[-1] << 8 if len(data) % 2 else 0
     )

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import structlog
 
 from flota.base.background import TaskGroup
+from flota.base.notifier import Notifier
 from flota.rpc.errors import InvalidArgument, PermissionDenied
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.types_pb2 import TaskState, TaskStatus
@@ -45,6 +46,7 @@ class Reporter:
     def __init__(self) -> None:
         self._waiting: dict[str, _Waiting] = {}
         self._wake = asyncio.Event()
+        self._answers = Notifier()
         self._time = asyncio.get_running_loop().time
 
     def put(self, task_id: str, status: TaskStatus) -> None:
@@ -59,6 +61,11 @@ class Reporter:
             due = min(due, before.due)
         self._waiting[task_id] = _Waiting(status, due, matters)
         self._wake.set()
+
+    async def delivered(self, task_id: str) -> None:
+        """Wait until a manager has answered the task's newest status."""
+        while task_id in self._waiting:
+            await self._answers.wait()
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -101,6 +108,7 @@ class Reporter:
         for task_id, one in some.items():
             if self._waiting.get(task_id) is one:
                 del self._waiting[task_id]
+        self._answers.notify()
 
     def _is_last_start(self) -> bool:
         """Whether there is news of a task that runs now, and no other is about to."""

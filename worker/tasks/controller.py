@@ -7,6 +7,8 @@ A task leaves its networks before it is reported ended, because its addresses ar
 the container is removed, except its log, which stays readable as long as the managers know the task. Cancelling `run`
 means that the worker stops: the container runs on, and a controller of the next worker adopts it (`found`).
 
+A task that crashes while no manager answers is restarted in place (restarting.py), and stays RUNNING for the managers.
+
 Never decides the desired state, and never talks to managers: `observed` is called on every change.
 """
 
@@ -14,6 +16,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -33,6 +36,7 @@ from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Check, Health, Unhealthy, seconds
 from flota.worker.tasks.preparing import prepare, renew_files
+from flota.worker.tasks.restarting import restart_delay, restarts_in_words
 from flota.worker.tasks.state_machine import (
     ASSIGNED,
     ENDINGS,
@@ -94,6 +98,7 @@ class Controller:
         )
         # Whether a container or network attachment of the task may exist on this node.
         self._made = found is not None
+        self._is_detached = False
         # The container ended before its program was started: it must be removed and created again.
         self._needs_recreation = found is not None and found.phase == Phase.ENDED and not self._launched
         there = found is not None and not self._needs_recreation
@@ -107,6 +112,9 @@ class Controller:
         self._renewing: asyncio.Task[None] | None = None
         self._ends = self._has_end()
         self._skip_grace = False
+        # How the program ended, while it is not restarted yet; and when this node restarted it.
+        self._crash: Outcome | None = None
+        self._restarts = [self.since] * self.status.container.local_restarts
         self._removed = asyncio.Event()
         # Set when the container is removed, except for what is kept of it.
         self.cleared = asyncio.Event()
@@ -184,7 +192,7 @@ class Controller:
                 if self._stage is None:
                     return Outcome(FAILED, "failed", _LOST)
                 self._stepping = asyncio.current_task()
-                return await self._follow_transitions(self._stage)
+                return await self._restart_without_managers(await self._follow_transitions(self._stage))
         except asyncio.CancelledError:
             assert self._stepping is not None
             # Cancelled a second time: the worker stops as well.
@@ -192,7 +200,34 @@ class Controller:
                 raise
         finally:
             self._stepping = None
-        return Outcome(SHUTDOWN, "shutdown", exit=await self._stop())
+        return self._crash or Outcome(SHUTDOWN, "shutdown", exit=await self._stop())
+
+    async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
+        """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
+        now = asyncio.get_running_loop().time
+        while self.status.state == RUNNING and not self._parts.again:
+            delay = restart_delay(self.task, outcome, self._restarts, now())
+            if delay is None:
+                break
+            self._crash = outcome
+            await self._leave_networks()
+            if await self._parts.managers_take_over(self.id, self.status, delay):
+                break
+            self._restarts.append(now())
+            _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
+            self._observe(RUNNING, restarts_in_words(len(self._restarts), outcome), unready=True)
+            self._is_detached = False
+            try:
+                await self._parts.containers.remove(self.id, keep_log=True)
+                self._configs = list(self.task.spec.container.configs)
+                self.prepared = await prepare(self.task, replace(self._parts, again=True))
+                self._crash, self._health = None, None
+                self._pid = (await self._parts.containers.launch(self.id)).pid
+            except (*_FAULTS, OSError) as error:
+                _log.warning("cannot restart a task", task=self.id, reason=str(error))
+                continue
+            outcome = await self._follow_transitions(RUNNING)
+        return outcome
 
     async def _follow_transitions(self, stage: State) -> Outcome:
         while True:
@@ -301,6 +336,9 @@ class Controller:
 
     async def _watch_health(self) -> Exit:
         check = self._check()
+        is_restarting = self._restarts and self.status.unready and self._health is None
+        if is_restarting and (exit := await self._until_ready_again(check)) is not None:
+            return exit
         if check is None:
             return await self._parts.containers.wait(self.id)
         if self._health is None:
@@ -312,6 +350,15 @@ class Controller:
         exit = await self._exit_or(self._report_readiness(health) if tolerant else health.until_unhealthy())
         assert exit is not None
         return exit
+
+    async def _until_ready_again(self, check: Check | None) -> Exit | None:
+        """After a restart in place: report the task as ready once it is healthy; or how it ended. Raises Unhealthy."""
+        if check is not None:
+            self._health = Health(check, self._execute)
+            if (exit := await self._exit_or(self._health.until_healthy())) is not None:
+                return exit
+        self._observe(RUNNING, self.status.message)
+        return None
 
     async def _report_readiness(self, health: Health) -> None:
         """Report when the task becomes unready and ready: it runs on while unhealthy, but gets no traffic. Runs until
@@ -396,8 +443,9 @@ class Controller:
             return signal.SIGTERM
 
     async def _leave_networks(self) -> None:
-        if self._made:
+        if self._made and not self._is_detached:
             await self._retry_until_done(lambda: self._parts.networks.detach(self.id))
+            self._is_detached = True
 
     async def _clean_up(self, *, keep: bool) -> None:
         """Remove the container. With `keep` its log stays, and also its files if it may be started again."""
@@ -432,7 +480,8 @@ class Controller:
         unready: bool = False,
     ) -> None:
         known = self.status
-        if state < known.state or (state, message, error) == (known.state, known.message, known.error):
+        same = (state, message, error, unready) == (known.state, known.message, known.error, known.unready)
+        if state < known.state or same:
             return
         now = time.time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
@@ -443,6 +492,7 @@ class Controller:
             status.container.pid = 0 if is_over(state) else self._pid
             status.container.unhealthy = unhealthy or unready
             status.container.healthy = state == RUNNING and self._health is not None and not (unhealthy or unready)
+            status.container.local_restarts = len(self._restarts)
             self._keep_start_time(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):
             status.ports.ports.extend(self.prepared.ports)

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from flota.overlay import Sandbox
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskStatus
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import Container, Exit, PlacedFile, Running
 from flota.worker.runtime.processes import Completed
@@ -85,6 +86,10 @@ async def _no_credentials(task_id: str) -> str:
     return ""
 
 
+async def _never_restarted_here(task_id: str, status: TaskStatus, patience: float) -> bool:
+    return True
+
+
 @dataclass(frozen=True)
 class TaskDependencies:
     """The dependencies, shared by all controllers of a node."""
@@ -101,4 +106,6 @@ class TaskDependencies:
     again: bool = False
     # Whether a program's input stays open when an attached client leaves.
     keeps_input: bool = False
+    # Whether the managers will deal with a crashed task, or none answers within so many seconds (worker/autonomy.py).
+    managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     endings: Endings = field(default_factory=Endings)

@@ -1,0 +1,99 @@
+"""Corrects the managers' word that a task is ready by what this node knows itself. Pure.
+
+Assignments pass through here to all that send connections to tasks: balancers, DNS, published ports, the front door.
+A task that is down or suspected is passed on as not ready, and as the managers have it when that is over. Never makes
+a task ready, and never removes its addresses: its connections stay.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
+
+# A task on a network: the ids of the network and of the task.
+Place = tuple[str, str]
+Apply = Callable[[Iterable[AssignmentChange], bool], None]
+
+
+class Readiness:
+    """`receivers` get all assignments, in their order."""
+
+    def __init__(self, receivers: Sequence[Apply]) -> None:
+        self._receivers = receivers
+        self._ready: dict[str, dict[str, NetworkPeer]] = {}
+        self._down: set[str] = set()
+        self._suspected: Set[Place] = frozenset()
+        self._withheld: set[Place] = set()
+
+    @property
+    def ready(self) -> Mapping[str, Mapping[str, NetworkPeer]]:
+        """The tasks of services that the managers call ready, by network and task."""
+        return self._ready
+
+    def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
+        """Pass assignments on."""
+        changes = list(changes)
+        if complete:
+            self._ready.clear()
+            self._withheld.clear()
+        down = set()
+        for change in changes:
+            if change.HasField("peer"):
+                peer = change.peer
+                # The receivers get it as the managers have it.
+                self._withheld.discard((peer.network_id, peer.task_id))
+                self._take(peer, change.action != AssignmentChange.ACTION_REMOVE)
+                if peer.task_id in self._down:
+                    down.add((peer.network_id, peer.task_id))
+        self._pass_on([*changes, *self._corrections(down)], complete)
+
+    def set_down(self, task_id: str, down: bool) -> None:
+        """A task of this node has ended or is unhealthy; or no longer."""
+        if down != (task_id in self._down):
+            self._down ^= {task_id}
+            self._correct({(network_id, task_id) for network_id in self._ready})
+
+    def suspect(self, places: Set[Place]) -> None:
+        """These do not answer, and no others."""
+        if places != self._suspected:
+            self._suspected = places
+            self._correct(set())
+
+    def _take(self, peer: NetworkPeer, exists: bool) -> None:
+        if exists and peer.ready and peer.service_id:
+            self._ready.setdefault(peer.network_id, {})[peer.task_id] = peer
+        elif (peers := self._ready.get(peer.network_id)) is not None:
+            peers.pop(peer.task_id, None)
+            if not peers:
+                del self._ready[peer.network_id]
+
+    def _correct(self, places: set[Place]) -> None:
+        if corrections := self._corrections(places):
+            self._pass_on(corrections, False)
+
+    def _pass_on(self, changes: list[AssignmentChange], complete: bool) -> None:
+        for receiver in self._receivers:
+            receiver(changes, complete)
+
+    def _corrections(self, places: set[Place]) -> list[AssignmentChange]:
+        """The changes that are due for `places`, and for all that are withheld or suspected."""
+        served = {network_id: self._served(network_id) for network_id in {place[0] for place in self._suspected}}
+        changes = []
+        for place in places | self._withheld | self._suspected:
+            network_id, task_id = place
+            if (peer := self._ready.get(network_id, {}).get(task_id)) is None:
+                continue
+            # If no task of a service answers, the probes may be at fault, and nothing is lost by trying.
+            withheld = task_id in self._down or (place in self._suspected and peer.service_id in served[network_id])
+            if withheld != (place in self._withheld):
+                self._withheld ^= {place}
+                changes.append(AssignmentChange(peer=peer))
+                changes[-1].peer.ready = not withheld
+        return changes
+
+    def _served(self, network_id: str) -> set[str]:
+        """The services that have a task on the network which is neither down nor suspected."""
+        return {
+            peer.service_id
+            for task_id, peer in self._ready.get(network_id, {}).items()
+            if task_id not in self._down and (network_id, task_id) not in self._suspected
+        }

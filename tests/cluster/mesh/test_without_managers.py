@@ -1,0 +1,106 @@
+"""The only manager loses power, and its task with it: the workers keep every request away from what is dead."""
+
+import http.client
+import json
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from flota.v1.local_pb2 import ListLocalTasksRequest
+from tests.cluster.swarm import PATIENCE, Swarm
+from tests.cluster.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(300)
+
+PROGRAM = """
+trap 'sleep 0.5; touch /flags/flushed-$NODE; exit' TERM
+echo $NODE >/node; echo started; httpd -p 80 -h /
+until rm /flags/crash-$NODE 2>/dev/null; do sleep 0.1; done; exit 3
+"""
+NAMES = """
+import json
+from dnslib import DNSRecord
+print(json.dumps(len(DNSRecord.parse(DNSRecord.question("tasks.web").send("127.0.0.11", 53, timeout=5)).rr)))
+"""
+
+
+@pytest.fixture
+def flags():
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        yield Path(folder)
+
+
+def answers(node, port):
+    """Who answers twelve requests to a node; None after the first that fails."""
+    found = set()
+    for _ in range(12):
+        connection = http.client.HTTPConnection(node.address, port, timeout=0.5)
+        try:
+            connection.request("GET", "/node", headers={"Host": "web.test"})
+            answer = connection.getresponse()
+            if answer.status != 200:
+                return None
+            found.add(answer.read().decode().strip())
+        except (OSError, http.client.HTTPException):
+            return None
+        finally:
+            connection.close()
+    return found
+
+
+def test_workers_carry_on(make_lab, flags):
+    lab = make_lab(1, 2, heartbeat=1.0)
+    m1, w1, w2 = lab.nodes.values()
+    m1.flota("network", "create", "back")
+    m1.flota(
+        *("service", "create", "--name", "web", "--mode", "global", "--network", "back", "--init"),
+        *("--publish", "8080:80", "--route", "web.test", "--restart-delay", "1s", "--env", "NODE={{.Node.Hostname}}"),
+        *("--health-cmd", "test ! -e /flags/sick-$NODE", "--health-interval", "300ms", "--health-timeout", "30s"),
+        *("--health-retries", "1", "--health-action", "unready", "--mount", f"type=bind,source={flags},target=/flags"),
+        *("busybox", "sh", "-c", PROGRAM),
+    )
+
+    with Swarm(lab) as swarm:
+
+        def task_on(node):
+            tasks = swarm.agent(node.name).ListTasks(ListLocalTasksRequest(), timeout=PATIENCE).tasks
+            return max(tasks, key=lambda task: task.meta.created_at.ToNanoseconds())
+
+        def until_served_by(*names):
+            for node in (w1, w2):
+                wait_until(lambda node=node: answers(node, 8080) == set(names), f"{names} answer {node.name}'s port")
+                wait_until(
+                    lambda node=node: answers(node, 80) == set(names), f"{names} answer {node.name}'s front door"
+                )
+                ask = ["nsenter", f"--net=/run/flota/netns/{task_on(node).id}", sys.executable, "-c", NAMES]
+                wait_until(lambda node=node, ask=ask: json.loads(node.exec(ask).stdout) == len(names), "DNS follows")
+
+        wait_until(lambda: answers(w1, 8080) == answers(w2, 8080) == {"m1", "w1", "w2"}, "all three answer")
+        lab.kill("m1")
+        until_served_by("w1", "w2")
+
+        (flags / "sick-w1").touch()
+        until_served_by("w2")
+        (flags / "sick-w1").unlink()
+        until_served_by("w1", "w2")
+
+        crashed = task_on(w1).id
+        (flags / "crash-w1").touch()
+        wait_until(lambda: task_on(w1).status.container.local_restarts, "w1 restarts its task")
+        wait_until(lambda: not task_on(w1).status.unready, "it is healthy again")
+        until_served_by("w1", "w2")
+
+        lab.start("m1")
+        wait_until(lambda: swarm.ready() == set(lab.nodes), "the manager is back")
+        task = wait_until(
+            lambda: next((one for one in swarm.tasks("web") if one.status.container.local_restarts), None),
+            "the manager hears of the restart",
+        )
+        assert (task.id, "restarted once by its node" in task.status.message) == (crashed, True)
+        assert m1.flota("service", "logs", crashed).count("started") == 2
+
+        # The way out for a worker whose managers are gone for good.
+        w2.flota("swarm", "leave", "--force")
+        assert (flags / "flushed-w2").exists()

@@ -1,0 +1,99 @@
+"""A task that crashes while no manager answers is restarted in place, by its service's policy."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from flota.v1.types_pb2 import HealthConfig, RestartPolicy, TaskState
+from flota.worker.runtime.container import ContainerError
+from flota.worker.runtime.processes import Completed
+from tests.unit.worker.node import SHUTDOWN, Life, Node, task, virtual
+
+
+class Alone(Node):
+    """A node whose managers answer once `managers` is set."""
+
+    def parts(self):
+        self.managers = asyncio.Event()
+        return replace(super().parts(), managers_take_over=self._take_over)
+
+    async def _take_over(self, task_id, status, patience):
+        try:
+            return await asyncio.wait_for(self.managers.wait(), patience)
+        except TimeoutError:
+            return False
+
+
+async def crashed(node, made, code=1):
+    one = Life(node, made)
+    await one.until("RUNNING")
+    node.end(made.id, code)
+    return one
+
+
+@virtual
+async def test_it_runs_again_after_its_delay_and_says_so():
+    node = Alone()
+    one = await crashed(node, task())
+    await asyncio.sleep(4.9)
+    assert (node.notes.count("launch"), node.attached) == (1, set())
+    await asyncio.sleep(0.2)
+    status = one.controller.status
+    assert (node.notes.count("launch"), status.container.local_restarts, status.container.unhealthy) == (2, 1, False)
+    assert "restarted once by its node" in status.message
+    assert one.states[-1] == "RUNNING"
+
+
+@virtual
+async def test_it_is_not_ready_before_it_is_healthy_again():
+    node, made = Alone(), task()
+    made.spec.container.healthcheck.CopyFrom(HealthConfig(test=["CMD", "check"]))
+    one = await crashed(node, made)
+    node.health = lambda: Completed(1, "")
+    await asyncio.sleep(40)
+    assert (node.notes.count("launch"), one.controller.status.container.unhealthy) == (2, True)
+    node.health = lambda: Completed(0, "")
+    await asyncio.sleep(30)
+    assert one.controller.status.container.healthy
+
+
+@pytest.mark.parametrize(
+    ("policy", "job", "code", "starts", "end"),
+    [
+        (RestartPolicy(condition=RestartPolicy.CONDITION_NONE), False, 1, 1, "FAILED"),
+        (RestartPolicy(condition=RestartPolicy.CONDITION_ON_FAILURE), False, 0, 1, "COMPLETE"),
+        (RestartPolicy(), True, 0, 1, "COMPLETE"),
+        (RestartPolicy(max_attempts=2), False, 0, 3, "COMPLETE"),
+        (RestartPolicy(max_attempts=2), True, 1, 3, "FAILED"),
+    ],
+)
+@virtual
+async def test_the_policy_decides(policy, job, code, starts, end):
+    node, made = Alone(), task()
+    made.spec.restart.CopyFrom(policy)
+    if job:
+        made.desired_state = TaskState.TASK_STATE_COMPLETE
+        made.job_iteration.index = 1
+    one = await crashed(node, made, code)
+    for _ in range(5):
+        await asyncio.sleep(100)
+        node.end(made.id, code)
+    assert (node.notes.count("launch"), one.states[-1]) == (starts, end)
+
+
+@pytest.mark.parametrize("what", ["a manager answers", "it is told to stop", "it cannot be created"])
+@virtual
+async def test_the_crash_is_reported_if_it_is_not_restarted(what):
+    node = Alone()
+    one = await crashed(node, task())
+    if what == "it cannot be created":
+        node.failures["create"] = [ContainerError("no space")] * 100
+        await asyncio.sleep(60)
+    await asyncio.sleep(1)
+    if what == "it is told to stop":
+        one.want(SHUTDOWN)
+    else:
+        node.managers.set()
+    await one.until("FAILED")
+    assert (node.notes.count("launch"), one.controller.status.container.exit_code) == (1, 1)

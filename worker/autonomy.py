@@ -1,0 +1,129 @@
+"""What a worker does without being told by managers: it keeps connections away from tasks that are dead.
+
+Its own tasks it has seen end or turn unhealthy; those of other nodes it probes (overlay/liveness). For a task that
+crashed it finds out whether a manager will replace it, or whether its controller has to (tasks/restarting.py).
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+import structlog
+
+from flota.base.background import cancel
+from flota.overlay import Network, OverlayError
+from flota.overlay.liveness.probes import PATIENCE
+from flota.overlay.liveness.readiness import Apply, Place, Readiness
+from flota.overlay.liveness.suspicion import Suspicion
+from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.v1.types_pb2 import TaskStatus
+from flota.worker.agent.reporter import Reporter
+from flota.worker.tasks.state_machine import is_over
+
+_log = structlog.get_logger("worker")
+# Seconds between looks at a session that does not answer.
+_LOOK = 0.25
+
+
+class Autonomy:
+    """Once per membership: give it the assignments and the statuses of this node's tasks, and `run` it.
+
+    `receivers` get the assignments from it.
+    """
+
+    def __init__(
+        self,
+        node_id: str,
+        network: Network,
+        receivers: Sequence[Apply],
+        reporter: Reporter,
+        has_session: Callable[[], bool],
+    ) -> None:
+        self._node_id = node_id
+        self._network = network
+        self._reporter = reporter
+        self._has_session = has_session
+        self._readiness = Readiness([partial(_apply, receiver) for receiver in receivers])
+        self._suspicion = Suspicion()
+        self._avoided: set[str] = set()
+
+    def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
+        """The managers' assignments."""
+        self._readiness.apply(changes, complete)
+
+    def observed(self, task_id: str, status: TaskStatus) -> None:
+        """The status of a task of this node."""
+        unready = status.container.unhealthy and not is_over(status.state)
+        self._readiness.set_down(task_id, unready or is_over(status.state))
+        (self._network.probes.unready.add if unready else self._network.probes.unready.discard)(task_id)
+
+    def forget(self, task_id: str) -> None:
+        """A task of this node is removed."""
+        self._readiness.set_down(task_id, False)
+
+    async def managers_take_over(self, task_id: str, status: TaskStatus, patience: float) -> bool:
+        """A task has crashed: True as soon as a manager answers, False if there is no session after `patience` seconds.
+
+        Asks by repeating the `status` from before the crash. Had the end itself been sent without an answer, the
+        managers might be starting a successor elsewhere while this node restarts the task.
+        """
+        self._readiness.set_down(task_id, True)
+        self._reporter.put(task_id, status)
+        answer = asyncio.create_task(self._reporter.delivered(task_id))
+        try:
+            await asyncio.wait([answer], timeout=patience)
+            while not answer.done() and self._has_session():
+                await asyncio.wait([answer], timeout=_LOOK)
+            return answer.done()
+        finally:
+            await cancel(answer)
+
+    async def run(self) -> None:
+        """Probe, until cancelled."""
+        while True:
+            await self._network.mute_unready()
+            await self._probe()
+            if self._has_session() and self._suspicion.is_calm:
+                await self._network.mute_unready()
+                await asyncio.sleep(PATIENCE)
+
+    async def _probe(self) -> None:
+        # This node's tasks are probed too: if they do not answer either, the silence of others means nothing.
+        peers = {
+            network_id: tasks
+            for network_id, tasks in self._readiness.ready.items()
+            if any(peer.node_id != self._node_id for peer in tasks.values())
+        }
+        targets: dict[str, dict[str, str]] = {}
+        for network_id, task_id in self._suspicion.choose(peers, alone=not self._has_session()):
+            addresses = peers[network_id][task_id].addresses
+            if addresses and ":" not in addresses[0]:
+                targets.setdefault(network_id, {})[task_id] = addresses[0].partition("/")[0]
+        answers: dict[Place, bool] = {}
+
+        async def probe(network_id: str, addresses: dict[str, str]) -> None:
+            try:
+                answering = await self._network.answering(network_id, addresses.values())
+            except (OverlayError, OSError) as error:
+                _log.debug("cannot probe a network's tasks", network=network_id, reason=str(error))
+                return
+            answers.update({(network_id, task_id): one in answering for task_id, one in addresses.items()})
+
+        await asyncio.gather(asyncio.sleep(PATIENCE), *(probe(*target) for target in targets.items()))
+        self._suspicion.record(peers, answers)
+        self._avoid(set(self._suspicion.suspects(alone=not self._has_session())))
+
+    def _avoid(self, suspects: set[Place]) -> None:
+        self._readiness.suspect(suspects)
+        before, self._avoided = self._avoided, {task_id for _, task_id in suspects}
+        if new := self._avoided - before:
+            _log.warning("tasks do not answer: avoiding them until they do", tasks=sorted(new))
+        if over := before - self._avoided:
+            _log.info("tasks are no longer avoided", tasks=sorted(over))
+
+
+def _apply(receiver: Apply, changes: Iterable[AssignmentChange], complete: bool) -> None:
+    try:
+        receiver(changes, complete)
+    except Exception:  # noqa: BLE001 - a defect in the front door must not stop the balancers, nor the other way round
+        _log.exception("applying assignments failed with an internal error", by=receiver.__qualname__)
