@@ -72,7 +72,7 @@ def test_workers_carry_on(make_lab, flags):
             for node in (w1, w2):
                 wait_until(lambda node=node: answers(node, 8080) == set(names), f"{names} answer {node.name}'s port")
                 wait_until(
-                    lambda node=node: answers(node, 80) == set(names), f"{names} answer {node.name}'s front door"
+                    lambda node=node: answers(node, 80) == set(names), f"{names} answer at {node.name}'s door"
                 )
                 ask = ["nsenter", f"--net=/run/flota/netns/{task_on(node).id}", sys.executable, "-c", NAMES]
                 wait_until(lambda node=node, ask=ask: json.loads(node.exec(ask).stdout) == len(names), "DNS follows")
