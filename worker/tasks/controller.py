@@ -134,7 +134,7 @@ class Controller:
     @property
     def runs(self) -> bool:
         """Whether its program runs, as far as observed."""
-        return self._launched and not is_over(self.status.state)
+        return self._launched and self._crash is None and not is_over(self.status.state)
 
     @property
     def health(self) -> ContainerHealth | None:

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import sys
 import tempfile
 from pathlib import Path
@@ -11,8 +12,9 @@ import pytest
 from flota.v1.local_pb2 import ListLocalTasksRequest
 from tests.cluster.swarm import PATIENCE, Swarm
 from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.needs("haproxy")]
 
 PROGRAM = """
 trap 'sleep 0.5; touch /flags/flushed-$NODE; exit' TERM
@@ -50,7 +52,8 @@ def answers(node, port):
     return found
 
 
-def test_workers_carry_on(make_lab, flags):
+def test_workers_carry_on(make_lab, flags, monkeypatch):
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{TOOLS['haproxy'].parent}")
     lab = make_lab(1, 2, heartbeat=1.0)
     m1, w1, w2 = lab.nodes.values()
     m1.flota("network", "create", "back")
@@ -71,9 +74,7 @@ def test_workers_carry_on(make_lab, flags):
         def until_served_by(*names):
             for node in (w1, w2):
                 wait_until(lambda node=node: answers(node, 8080) == set(names), f"{names} answer {node.name}'s port")
-                wait_until(
-                    lambda node=node: answers(node, 80) == set(names), f"{names} answer at {node.name}'s door"
-                )
+                wait_until(lambda node=node: answers(node, 80) == set(names), f"{names} answer at {node.name}'s door")
                 ask = ["nsenter", f"--net=/run/flota/netns/{task_on(node).id}", sys.executable, "-c", NAMES]
                 wait_until(lambda node=node, ask=ask: json.loads(node.exec(ask).stdout) == len(names), "DNS follows")
 

@@ -152,6 +152,7 @@ async def image_ids(cluster: Cluster) -> list[str]:
 async def test_without_managers_everything_goes_on_and_is_told_later(cluster: Cluster) -> None:
     await cluster.boot()
     stays, ends = cluster.task("stays", "sleep", "1000"), cluster.task("ends", "sleep", "1000")
+    ends.spec.restart.condition = ends.spec.restart.CONDITION_NONE
     await cluster.swarm.create(stays, ends)
     kept, killed = [(await cluster.until(task, RUNNING)).container.pid for task in (stays, ends)]
     await cluster.swarm.lose()
@@ -185,7 +186,7 @@ async def test_a_leaving_node_says_goodbye_and_keeps_nothing(cluster: Cluster) -
 
 async def test_a_worker_of_no_cluster_removes_what_is_left_and_joins_in_place(cluster: Cluster) -> None:
     await cluster.boot()
-    task = cluster.task("left", "sleep", "1000")
+    task = cluster.task("left", "sleep", "1000", stop_grace_period=seconds(1))
     await cluster.swarm.create(task)
     pid = (await cluster.until(task, RUNNING)).container.pid
     await cluster.machine.kill()
