@@ -28,7 +28,7 @@ FOUND = [
     ("early_reads", 62, "no order explains what clients saw"),
     # The log ended before the snapshot, or it went on behind it with entries that were never decided.
     ("replaced_in_memory", 3, "entries .* are missing"),
-    ("replaced_in_memory", 4, "forgot entries"),
+    ("replaced_in_memory", 31, "forgot entries"),
     ("commit_index_taken_for_written", 0, "may forget that the change of the group"),
 ]
 SOAK = int(os.environ.get("FLOTA_SEEDS", "2000")) // 5
