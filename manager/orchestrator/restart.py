@@ -62,9 +62,12 @@ def _attempts(task: Task, slot: Iterable[Task]) -> tuple[int, list[float]]:
         before = [one for one in slot if one.id != task.id and one.spec_version == task.spec_version]
         times = [stopped_at(one) for one in before if ended_by_itself(one)]
         count = len(times)
+    # Its node restarted it while no manager answered.
+    container = task.status.container
     window = task.spec.restart.window.ToNanoseconds() / 1e9
     if not window:
-        return count, []
+        return count + container.local_restarts, []
+    times += [seconds(container.first_ended_at)] * min(container.local_restarts, task.spec.restart.max_attempts)
     times = [when for when in times if when >= stopped_at(task) - window]
     return len(times), times
 

@@ -88,7 +88,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         return Verdict(Outcome.FAILED, task) if task in slot.live else None
     if has_proven_itself(service, task, plan, world):
         return Verdict(Outcome.PROVEN, task)
-    if is_terminal(task):
+    if is_terminal(task) or _crashed_while_watched(task, plan):
         return Verdict(Outcome.FAILED, task)
     node = world.node(task.node_id)
     if serves(task) and not task.status.unready and is_heard(node):
@@ -112,11 +112,21 @@ def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) ->
     """Whether the task has run for the monitor time, or has done its work."""
     if task.proven or has_done_its_work(service, task):
         return True
+    if _crashed_while_watched(task, plan):
+        return False
     if is_terminal(task):
         run = ran_for(task)
         return ended_by_itself(task) and run is not None and run >= plan.monitor
     ready = serves(task) and not task.status.unready and is_heard(world.node(task.node_id))
     return ready and ran_since(task) + plan.monitor <= world.now
+
+
+def _crashed_while_watched(task: Task, plan: Plan) -> bool:
+    """Whether the task ended within the monitor time, and its node restarted it because no manager answered."""
+    container = task.status.container
+    return container.local_restarts > 0 and (
+        seconds(container.first_ended_at) - seconds(task.running_since_on_node) < plan.monitor
+    )
 
 
 def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
@@ -136,7 +146,8 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     if task.slot and host:
         name += f" on {host}"
     if verdict.outcome is Outcome.FAILED:
-        return f"{name} {why_ended(task, node)}"
+        restarted = task.status.container.local_restarts and not is_terminal(task)
+        return f"{name} {task.status.message if restarted else why_ended(task, node)}"
     note = task.status.error or task.status.message
     if task.status.state < TaskState.TASK_STATE_ASSIGNED:
         return f"{name} found no node within {duration(plan.deadline)}: {note}"

@@ -36,7 +36,7 @@ from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.health import Check, Health, Unhealthy, seconds
 from flota.worker.tasks.preparing import prepare, renew_files
-from flota.worker.tasks.restarting import restart_delay, restarts_in_words
+from flota.worker.tasks.restarting import LocalRestarts
 from flota.worker.tasks.state_machine import (
     ASSIGNED,
     ENDINGS,
@@ -112,9 +112,9 @@ class Controller:
         self._renewing: asyncio.Task[None] | None = None
         self._ends = self._has_end()
         self._skip_grace = False
-        # How the program ended, while it is not restarted yet; and when this node restarted it.
+        # How the program ended, while it is not restarted yet.
         self._crash: Outcome | None = None
-        self._restarts = [self.since] * self.status.container.local_restarts
+        self._restarts = LocalRestarts(task, self.status, time.time())
         self._removed = asyncio.Event()
         # Set when the container is removed, except for what is kept of it.
         self.cleared = asyncio.Event()
@@ -204,18 +204,16 @@ class Controller:
 
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
-        now = asyncio.get_running_loop().time
         while self.status.state == RUNNING and not self._parts.again:
-            delay = restart_delay(self.task, outcome, self._restarts, now())
+            delay = self._restarts.ended(self.task, self.status, outcome, time.time())
             if delay is None:
                 break
             self._crash = outcome
             await self._leave_networks()
             if await self._parts.managers_take_over(self.id, self.status, delay):
                 break
-            self._restarts.append(now())
             _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
-            self._observe(RUNNING, restarts_in_words(len(self._restarts), outcome), unready=True)
+            self._observe(RUNNING, self._restarts.restarted(outcome, time.time()), unready=True)
             self._is_detached = False
             try:
                 await self._parts.containers.remove(self.id, keep_log=True)
@@ -492,7 +490,7 @@ class Controller:
             status.container.pid = 0 if is_over(state) else self._pid
             status.container.unhealthy = unhealthy or unready
             status.container.healthy = state == RUNNING and self._health is not None and not (unhealthy or unready)
-            status.container.local_restarts = len(self._restarts)
+            self._restarts.describe(status)
             self._keep_start_time(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):
             status.ports.ports.extend(self.prepared.ports)

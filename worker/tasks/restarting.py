@@ -1,36 +1,57 @@
 """When a node restarts a task by itself, because no manager answers that could replace it. Pure.
 
 The task keeps its id and addresses, so other nodes find it again; it gets a new container, as a successor would.
+Attempts and short runs continue from those of the task's slot. Times are Unix seconds.
 """
 
-from collections.abc import Sequence
-
+from flota.specs.restart_policy import delay_after, short_runs_after
 from flota.v1.objects_pb2 import Task
-from flota.v1.types_pb2 import RestartPolicy
-from flota.worker.tasks.health import seconds
+from flota.v1.types_pb2 import RestartPolicy, TaskStatus
 from flota.worker.tasks.state_machine import COMPLETE, ENDINGS, Outcome
 
 # Seconds that managers always get: an election takes less.
 _LEAST_DELAY = 2.0
-_DEFAULT_DELAY = 5.0
 
 
-def restart_delay(task: Task, outcome: Outcome, restarts: Sequence[float], now: float) -> float | None:
-    """Seconds after which to restart the task; None if its policy says never. `restarts`: when this node did so."""
-    policy = task.spec.restart
-    if task.desired_state in ENDINGS or policy.condition == RestartPolicy.CONDITION_NONE:
-        return None
-    if outcome.state == COMPLETE and (
-        policy.condition != RestartPolicy.CONDITION_ANY or task.desired_state == COMPLETE
-    ):
-        return None
-    window = seconds(policy.window)
-    if policy.max_attempts and sum(not window or now - when <= window for when in restarts) >= policy.max_attempts:
-        return None
-    return max(_LEAST_DELAY, seconds(policy.delay) if policy.HasField("delay") else _DEFAULT_DELAY)
+class LocalRestarts:
+    """Those of one task. `status` is what an earlier worker recorded."""
 
+    def __init__(self, task: Task, status: TaskStatus, now: float) -> None:
+        self._times = [now] * status.container.local_restarts
+        self._short_runs = task.restarts.short_runs
+        self._first_end = status.container.first_ended_at.ToNanoseconds() / 1e9
 
-def restarts_in_words(count: int, outcome: Outcome) -> str:
-    """The status message of a task that runs again."""
-    times = "once" if count == 1 else f"{count} times"
-    return f"restarted {times} by its node while no manager answered, last after: {outcome.error or 'exit code 0'}"
+    def __len__(self) -> int:
+        return len(self._times)
+
+    def ended(self, task: Task, status: TaskStatus, outcome: Outcome, now: float) -> float | None:
+        """The program has ended: seconds after which to restart it; None if the policy says never."""
+        policy, succeeded = task.spec.restart, outcome.state == COMPLETE
+        if task.desired_state in ENDINGS or policy.condition == RestartPolicy.CONDITION_NONE:
+            return None
+        if succeeded and (policy.condition != RestartPolicy.CONDITION_ANY or task.desired_state == COMPLETE):
+            return None
+        if policy.max_attempts and self._attempts(task, now) >= policy.max_attempts:
+            return None
+        started = self._times[-1] if self._times else status.container.started_at.ToNanoseconds() / 1e9
+        self._short_runs = short_runs_after(self._short_runs, now - started)
+        self._first_end = self._first_end or now
+        return max(_LEAST_DELAY, delay_after(policy, self._short_runs, succeeded))
+
+    def restarted(self, outcome: Outcome, now: float) -> str:
+        """Count a restart; returns the status message."""
+        self._times.append(now)
+        times = "once" if len(self) == 1 else f"{len(self)} times"
+        return f"restarted {times} by its node while no manager answered, last after: {outcome.error or 'exit code 0'}"
+
+    def describe(self, status: TaskStatus) -> None:
+        """Write the restarts into a new status."""
+        if self._times:
+            status.container.local_restarts = len(self)
+            status.container.first_ended_at.FromNanoseconds(round(self._first_end * 1e9))
+
+    def _attempts(self, task: Task, now: float) -> int:
+        window = task.spec.restart.window.ToNanoseconds() / 1e9
+        if not window:
+            return task.restarts.attempts + len(self)
+        return sum(when >= now - window for when in (*task.restarts.recent, *self._times))

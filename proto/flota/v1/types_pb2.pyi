@@ -1695,6 +1695,8 @@ class ContainerStatus(_message.Message):
     UNHEALTHY_FIELD_NUMBER: _builtins.int
     STARTED_AT_FIELD_NUMBER: _builtins.int
     HEALTHY_FIELD_NUMBER: _builtins.int
+    LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
+    FIRST_ENDED_AT_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -1704,9 +1706,15 @@ class ContainerStatus(_message.Message):
     """Its health check failed: it still runs and is being stopped, and answers to no name any longer."""
     healthy: _builtins.bool
     """It has a health check, and that has succeeded."""
+    local_restarts: _builtins.int
+    """How often the task's node has restarted it in place, because it crashed while no manager answered."""
     @_builtins.property
     def started_at(self) -> _timestamp_pb2.Timestamp:
         """When its program was let run."""
+
+    @_builtins.property
+    def first_ended_at(self) -> _timestamp_pb2.Timestamp:
+        """With local_restarts: when its program ended for the first time, by its node's clock."""
 
     def __init__(
         self,
@@ -1718,10 +1726,12 @@ class ContainerStatus(_message.Message):
         unhealthy: _builtins.bool = ...,
         started_at: _timestamp_pb2.Timestamp | None = ...,
         healthy: _builtins.bool = ...,
+        local_restarts: _builtins.int = ...,
+        first_ended_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "healthy", b"healthy", "oom_killed", b"oom_killed", "pid", b"pid", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "healthy", b"healthy", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

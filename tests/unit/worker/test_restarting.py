@@ -82,6 +82,20 @@ async def test_the_policy_decides(policy, job, code, starts, end):
     assert (node.notes.count("launch"), one.states[-1]) == (starts, end)
 
 
+@virtual
+async def test_attempts_and_backoff_continue_from_those_of_the_slot():
+    node, made = Alone(), task()
+    made.spec.restart.max_attempts = 9
+    made.restarts.attempts = made.restarts.short_runs = 8
+    one = await crashed(node, made)
+    await asyncio.sleep(20)
+    assert node.notes.count("launch") == 1
+    await asyncio.sleep(10)
+    node.end(made.id, 1)
+    await one.until("FAILED")
+    assert node.notes.count("launch") == 2
+
+
 @pytest.mark.parametrize("what", ["a manager answers", "it is told to stop", "it cannot be created"])
 @virtual
 async def test_the_crash_is_reported_if_it_is_not_restarted(what):
