@@ -183,9 +183,11 @@ class Manager:
                 group.create_task(LeaderSupervisor(raft, self._loops).run()),
             ]
             await stopping.wait()
+            self._router.stop_forwarding()
             if raft.is_leader and len(raft.members) > 1:
                 try:
                     await raft.transfer_leadership()
+                    await raft.finish_transfer()
                 except RaftError as error:
                     _log.info("stopping without handing leadership on", reason=str(error))
             for task in tasks:

@@ -36,6 +36,7 @@ class LeaderRouter:
         """`identity` is the router's own: it has to notice by itself that the certificate was replaced."""
         self._identity = identity
         self._raft: RaftNode | None = None
+        self._stopping = False
         self._address = ""
         self._channel: grpc.aio.Channel | None = None
         # Channels to the same leader with older certificates. Their calls go on; gRPC closes a channel without
@@ -48,6 +49,13 @@ class LeaderRouter:
     def use(self, raft: RaftNode) -> None:
         """The member has started."""
         self._raft = raft
+
+    def stop_forwarding(self) -> None:
+        """This manager is about to stop: turn away calls for another leader, so that their callers retry elsewhere.
+
+        A call that is forwarded now would be cut off with this process, and its caller could not know its result.
+        """
+        self._stopping = True
 
     def check_ready(self) -> None:
         """Raises TurnedAway while this manager is starting, Unavailable when it is none any longer."""
@@ -65,6 +73,8 @@ class LeaderRouter:
         address = await self._member().wait_for_leader()
         if not address:
             return None
+        if self._stopping:
+            raise TurnedAway("this manager is stopping")
         if address != self._address:
             self._forget()
         if self._channel is not None and self._identity.reload():

@@ -415,6 +415,17 @@ class RaftNode:
                 if self.raft.transferee != target or self._stopping or self.removed.is_set():
                     raise RaftError("leadership could not be handed on in time") from None
 
+    async def finish_transfer(self) -> None:
+        """After `transfer_leadership`: wait until the new leader is known and our proposals have their results.
+
+        The other members then send their calls there, and a stop cuts none off. Gives up after two election timeouts.
+        """
+        with suppress(TimeoutError, RaftError):
+            async with asyncio.timeout(self.config.election * 2):
+                await self.wait_for_leader()
+                if pending := self._proposals.pending:
+                    await asyncio.wait(pending)
+
     async def remove_member(self, node_id: str) -> None:
         """Take a node out of the group (a node that is no member is fine). Raises MembershipRefused, RaftError."""
         await self.changes.remove(node_id)

@@ -58,6 +58,11 @@ class Proposals:
             self._metrics.commit_seconds.observe(time.monotonic() - since)
 
     @property
+    def pending(self) -> "list[asyncio.Future[object]]":
+        """The futures that callers wait for."""
+        return [future for future, _ in self._waiting.values()]
+
+    @property
     def oldest(self) -> float | None:
         """Since when (time.monotonic) the first caller has been waiting; None: there is none."""
         return next((since for _, since in self._waiting.values()), None)

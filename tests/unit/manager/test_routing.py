@@ -19,6 +19,7 @@ from flota.manager.routing import LeaderRouter
 from flota.rpc.auth.callers import Trust, current_caller
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import local_channel
+from flota.rpc.errors import TurnedAway
 from flota.rpc.servers import local_server, node_server
 from flota.v1 import control_pb2, control_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from flota.v1.objects_pb2 import RootCa
@@ -133,6 +134,14 @@ async def test_a_leader_that_trusts_another_root_is_asked_with_a_certificate_of_
     assert await who_asks(router) == "m2"
     swarm.replace_root()
     assert await who_asks(router) == "m2"
+
+
+async def test_a_stopping_manager_turns_calls_away_instead_of_forwarding_them(swarm: Swarm) -> None:
+    router = swarm.router()
+    assert await who_asks(router) == "m2"
+    router.stop_forwarding()
+    with pytest.raises(TurnedAway, match="stopping"):
+        await router.leader_channel()
 
 
 async def test_the_connection_stays_while_the_certificate_does(swarm: Swarm) -> None:
