@@ -13,12 +13,14 @@ import pytest
 from flota.lab import Lab
 from tests.cluster import evidence
 from tests.cluster.labs import lab_up
+from tests.cluster.manager.processes import ManagerProcess
 from tests.cluster.swarm import Swarm
 from tests.needs import require
 
 # What is told of one failure is enough; a broken machine has many.
 _MOST_SHOWN = 20
 _shown = 0
+ManagerProcess.forked = True
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -40,7 +40,7 @@ def gathered(directory: Path | None) -> Iterator[tuple[str, str]]:
             if said := _said(log):
                 yield f"lab {lab.name}: {log.parent.name} said", said
     for log in sorted({*directory.glob("**/log"), *directory.glob("**/*.log")}) if directory else ():
-        if log.is_file() and (said := _said(log)):
+        if log.is_file() and "raft" not in log.parts and (said := _said(log)):
             yield f"{log.relative_to(directory) if directory else log} says", said
     yield (
         "the machine",

@@ -92,6 +92,40 @@ class Program:
         return self.returncode
 
 
+class Process:
+    """A running program with pipes of text, as subprocess.Popen has it."""
+
+    def __init__(self, module: str, arguments: Sequence[str], netns: str) -> None:
+        """Run `python -m MODULE ARGUMENTS` in the test's mount namespace, and in the network namespace at `netns`."""
+        (stdin, ours), (theirs, stdout) = os.pipe(), os.pipe()
+        self.stdin, self.stdout = os.fdopen(ours, "w"), os.fdopen(theirs)
+        self.returncode: int | None = None
+        try:
+            streams = stdin, stdout, 2
+            self.pid, self._status = _ask(streams, module, arguments, os.environ, os.getpid(), ("mnt",), netns=netns)
+        finally:
+            os.close(stdin)
+            os.close(stdout)
+
+    def wait(self, timeout: float | None = None) -> int | None:
+        """The exit status; None if the program still runs after `timeout` seconds."""
+        if self.returncode is None:
+            ended = select.poll()
+            ended.register(self._status)
+            if ended.poll(None if timeout is None else timeout * 1000):
+                self.returncode = int(os.read(self._status, 100))
+                os.close(self._status)
+        return self.returncode
+
+    def poll(self) -> int | None:
+        return self.wait(0)
+
+    def kill(self) -> None:
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+
+
 async def start(
     module: str, *arguments: str, stderr: int, env: Mapping[str, str], inside: int = 0, piped: bool = False
 ) -> Program:
@@ -170,6 +204,7 @@ def _ask(
     namespaces: Sequence[str],
     ends: Sequence[int] = (),
     folder: str = "",
+    netns: str = "",
 ) -> tuple[int, int]:
     """Have a program run; gives its process id, and where its exit status is to be read."""
     status, theirs = os.pipe()
@@ -180,6 +215,7 @@ def _ask(
         "folder": folder or os.getcwd(),
         "ends": ends,
         "inside": inside,
+        "netns": netns,
         "namespaces": namespaces if inside else (),
     }
     try:
@@ -226,6 +262,8 @@ def _watch(request: dict[str, Any], descriptors: Sequence[int]) -> None:
     streams, status, ends = descriptors[:3], descriptors[3], descriptors[4:]
     for name in request["namespaces"]:
         kernel.enter(f"/proc/{request['inside']}/ns/{name}", _NAMESPACES[name])
+    if request["netns"]:
+        kernel.enter(request["netns"], kernel.CLONE_NEWNET)
     pid = os.fork()
     if not pid:
         for number, stream in enumerate(streams):

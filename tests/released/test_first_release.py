@@ -89,6 +89,7 @@ def test_volumes_and_containers_without_a_service_are_there(rel: Lab) -> None:
     assert states["guest"].startswith("Exited (255)")
     assert m2.exec([*DOCKER, "logs", "done"]).stdout == "said before it ended\n"
     m2.exec([*DOCKER, "start", "guest"])
+    wait_until(lambda: services(m1).get("web") == "4/4", "web runs", 120, step=0.5)
     assert "0% packet loss" in m2.exec([*DOCKER, "exec", "guest", "ping", "-c", "1", "web"]).stdout
     assert "local1" in m2.exec([*DOCKER, "network", "ls"]).stdout
 

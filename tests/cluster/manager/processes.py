@@ -20,6 +20,7 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.objects_pb2 import Node
 from flota.v1.process_pb2 import ManagerConfig
 from tests.addresses import free_address
+from tests.cluster import forking
 
 if TYPE_CHECKING:
     from flota.v1.control_pb2_grpc import ControlAsyncStub
@@ -29,6 +30,8 @@ class ManagerProcess:
     """One manager; may be killed and started again."""
 
     module = "flota.manager"
+    # Tests fork it, which spares its imports (tests/cluster/conftest.py); benchmarks start it as the daemon does.
+    forked = False
     # More of it, for benchmarks.
     environment: ClassVar[dict[str, str]] = {}
 
@@ -37,7 +40,7 @@ class ManagerProcess:
         self.directory.mkdir()
         self.name = name
         self.address = free_address()
-        self.process: asyncio.subprocess.Process | None = None
+        self.process: asyncio.subprocess.Process | forking.Program | None = None
         # Where Raft's directory is, if not with the rest, and what the command to start begins with.
         self.raft_directory = self.directory / "raft"
         self.prefix: tuple[str, ...] = ()
@@ -65,11 +68,14 @@ class ManagerProcess:
     async def start(self, config: ManagerConfig) -> str:
         """Gives back what the process says: "ready", or why not."""
         with (self.directory / "log").open("ab") as log:
-            self.process = await asyncio.create_subprocess_exec(
-                *self.prefix, sys.executable, "-m", self.module,
-                stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=log,
-                env=os.environ | self.environment,
-            )  # fmt: skip
+            if self.forked and not self.prefix and not self.environment:
+                self.process = await forking.start(self.module, stderr=log.fileno(), env=os.environ, piped=True)
+            else:
+                self.process = await asyncio.create_subprocess_exec(
+                    *self.prefix, sys.executable, "-m", self.module,
+                    stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=log,
+                    env=os.environ | self.environment,
+                )  # fmt: skip
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.write(json_format.MessageToJson(config, indent=None).encode() + b"\n")

@@ -70,17 +70,16 @@ class Node:
         self._port = port
         self.start()
 
+    @staticmethod
+    def spawn(arguments: list[str], netns: str) -> Any:
+        """Run node.py. Tests fork it instead (conftest.py); benchmarks and virtual machines use this."""
+        command = ["nsenter", f"--net={netns}", sys.executable, str(NODE), *arguments]
+        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
     def start(self, linger: float = 0) -> None:
         """Start the process (again); networks that nobody is on stay for `linger` seconds."""
-        self._process = subprocess.Popen(
-            [
-                *("nsenter", f"--net=/run/netns/{self.name}", sys.executable, str(NODE), str(self.run_directory)),
-                *(self.address, str(self._port), self.node_id, str(self.resolv_conf), str(linger)),
-            ],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
+        arguments = [str(self.run_directory), self.address, str(self._port), self.node_id, str(self.resolv_conf)]
+        self._process = self.spawn([*arguments, str(linger)], f"/run/netns/{self.name}")
         assert self._read() == {"ready": True}
 
     def held_namespaces(self) -> set[str]:
