@@ -1,7 +1,7 @@
 """Validates a file's tree against the schema (schema.json), with errors that name line, key and fix.
 
 The schema checks the structure: known keys, and whether each has a list, a mapping or a scalar. Values are checked
-afterwards, in canonical.py.
+afterwards, in canonical/.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Copies images between nodes: the server (giving.py) and the client (getting.py) of images.proto."""
+"""Copies images between nodes: the server (serving.py) and the client (fetching.py) of images.proto."""
