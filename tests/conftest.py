@@ -6,6 +6,9 @@ Property tests are the same on every run of `make test`, and look for something 
 other ones each time.
 """
 
+import signal
+import threading
+
 import pytest
 from hypothesis import HealthCheck, settings
 
@@ -24,6 +27,12 @@ settings.register_profile(
     "explore", deadline=None, database=None, max_examples=max(1, EXPLORED), suppress_health_check=_PATIENT
 )
 settings.load_profile("explore" if EXPLORED else "steady")
+
+
+def pytest_configure() -> None:
+    """A shell ignores SIGINT in what it starts with `&`, and the commands that tests interrupt would inherit that."""
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_make_parametrize_id(val: object) -> str | None:
