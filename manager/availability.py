@@ -1,16 +1,40 @@
 """The effective availability of a node: as its spec says, but drained while its machine shuts down.
 
-Decisions about tasks use this one; users see and set the spec's.
+Decisions about tasks use this one; users see and set the spec's. Also what the dispatcher's notes in a node's status
+mean for them.
 """
 
 from typing import TypeAlias
 
+from flota.manager.clock import seconds
 from flota.v1.objects_pb2 import Node
-from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 Availability: TypeAlias = "NodeAvailability.ValueType"
+
+# Seconds after a node's return in which another loss is one in a row.
+LOST_AGAIN_WITHIN = 600.0
+# Seconds for which it is unsteady after the second loss in a row, and longer after each further one; and at most.
+_UNSTEADY, _LONGEST_UNSTEADY = 300.0, 1800.0
 
 
 def availability(node: Node) -> Availability:
     """The availability that counts now."""
     return NodeAvailability.NODE_AVAILABILITY_DRAIN if node.description.shutting_down else node.spec.availability
+
+
+def is_restarting(node: Node) -> bool:
+    """Whether the node's daemon stopped in order and is expected back: its containers stay in service."""
+    return node.status.state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by")
+
+
+def steady_from(node: Node) -> float:
+    """When a node that was lost again and again may be given healthy tasks of others (wall seconds; 0 = at once)."""
+    if node.status.losses < 2:
+        return 0.0
+    return seconds(node.status.returned_at) + min((node.status.losses - 1) * _UNSTEADY, _LONGEST_UNSTEADY)
+
+
+def is_unsteady(node: Node, now: float) -> bool:
+    """Whether the node was lost again and again a short while ago."""
+    return steady_from(node) > now

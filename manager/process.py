@@ -100,7 +100,14 @@ class Manager:
         clock, rng = SystemClock(), SystemRandom()
         self._clock, self._rng = clock, rng
         self._dispatcher = Dispatcher(
-            self.store, clock, rng, self._peers, self._root_ca, config.node_id, config.credential_helpers
+            self.store,
+            clock,
+            rng,
+            self._peers,
+            self._root_ca,
+            config.node_id,
+            config.credential_helpers,
+            self._unreachable,
         )
         self._silent_nodes = SilentNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
@@ -318,6 +325,9 @@ class Manager:
 
     def _peers(self) -> list[Peer]:
         return self.raft.peers if self.raft is not None else []
+
+    def _unreachable(self) -> list[str]:
+        return [one.node_id for one in self.raft.members if not one.reachable] if self.raft is not None else []
 
     def _root_ca(self) -> bytes:
         cluster = self.store.cluster

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue
+from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.routes import parse_route, route_text
 from flota.specs.syntax.traefik import read_labels
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
@@ -43,6 +44,8 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
             if not spec.HasField(phase):
                 getattr(spec, phase).parallelism = PARALLELISM
             getattr(spec, phase).deadline.CopyFrom(duration_message(parse_duration(said[f"{phase}_deadline"])))
+    if (lost_after := parse_lost_after(said.get("lost_after", ""))) is not None:
+        spec.lost_after.CopyFrom(lost_after)
     if "rebalance" in said:
         spec.rebalance = words(RebalancePolicy)[said["rebalance"]]
     if "on_config_change" in said:
@@ -82,6 +85,8 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
     for phase in _PHASES:
         if getattr(spec, phase).HasField("deadline"):
             tree[f"{phase}_deadline"] = format_duration(nanoseconds_of(getattr(spec, phase).deadline))
+    if spec.lost_after.ByteSize():
+        tree["lost_after"] = lost_after_text(spec.lost_after)
     if spec.stopped:
         tree["stopped"] = True
     if spec.routes:

@@ -177,6 +177,7 @@ class Worker:
         await self._adopt(stack)
         await self._serve(stack)
         stack.push_async_callback(self._end_enrolment)
+        stack.push_async_callback(self._announce_restart)
         await self._settle()
 
     async def become(self, config: WorkerConfig) -> None:
@@ -210,6 +211,11 @@ class Worker:
         )
         self._node.labels = enrolment.labels
         await enrolment.start()
+
+    async def _announce_restart(self) -> None:
+        """The worker stops: tell the managers that its tasks run on, unless the machine shuts down."""
+        if self._enrolment is not None and self._tasks.running and not self.handover.announced:
+            await self._enrolment.session.announce_restart()
 
     async def _end_enrolment(self) -> None:
         enrolment, self._enrolment = self._enrolment, None

@@ -116,6 +116,12 @@ def cluster_options(function: F) -> F:
             help="Address that one healthy node holds; can be repeated, replaces the current ones; '' = none.",
         ),
         click.option(
+            "--lost-after",
+            metavar="DURATION|never",
+            help="Default of services: how long a node is silent before its tasks get stand-ins "
+            "(3s; 15s for a single replica and for jobs).",
+        ),
+        click.option(
             "--rebalance",
             metavar="off|on-join|always",
             help="Default of services: when to move running tasks to emptier nodes (off).",
@@ -131,6 +137,7 @@ def cluster_options(function: F) -> F:
 def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
     """Set the fields whose flags were given. Raises BadFlag."""
     from flota.cli.service.scalars import choice, read_flag
+    from flota.specs.syntax.lost_after import parse_lost_after
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.specs.words import words
     from flota.v1.types_pb2 import PlacementStrategy, RebalancePolicy
@@ -152,6 +159,10 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
     ):
         if flags[name] is not None:
             field.CopyFrom(duration_message(read_flag(name, parse_duration, flags[name])))
+    if flags.get("lost_after") is not None:
+        spec.ClearField("lost_after")
+        if (lost_after := read_flag("lost_after", parse_lost_after, flags["lost_after"])) is not None:
+            spec.lost_after.CopyFrom(lost_after)
     if flags.get("rebalance") is not None:
         spec.rebalance = read_flag("rebalance", choice(words(RebalancePolicy)), flags["rebalance"])
     if flags.get("strategy") is not None:

@@ -191,7 +191,9 @@ class Node:
             task.cancel()
         if self._unfinished:
             await asyncio.wait(self._unfinished)
-        await asyncio.gather(self.worker.stop(), self.manager.stop(), self.manager.discard_spare())
+        # The worker first: it tells the managers that its containers run on, and this manager may be needed for that.
+        await self.worker.stop()
+        await asyncio.gather(self.manager.stop(), self.manager.discard_spare())
         await asyncio.to_thread(_remove_tree, self.paths.open_identity)
 
     def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

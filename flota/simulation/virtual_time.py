@@ -42,6 +42,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self._virtual.now
 
+    def jump(self, seconds: float) -> None:
+        """Let time pass in which nothing runs, as in a process that is suspended: its timers are late."""
+        self._virtual.now += seconds
+
 
 class VirtualClock:
     """Wall time of a simulation: a fixed morning plus the virtual loop's time."""

@@ -82,7 +82,7 @@ KEPT_EMPTY = frozenset({
 # Fields that Docker lacks: its clients drop them when they read a spec, change it and write it back.
 OURS = frozenset({
     "ServiceSpec.depends_on", "ServiceSpec.rebalance", "ServiceSpec.routes", "ServiceSpec.sleep_after",
-    "ServiceSpec.stopped",
+    "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
     "HealthConfig.action", "UpdateConfig.deadline",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",

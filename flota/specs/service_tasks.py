@@ -144,5 +144,5 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
 
 
 def _age(task: Task) -> tuple[int, int, int]:
-    made = task.meta.created_at
+    made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
     return made.seconds, made.nanos, task.meta.version.index

@@ -65,6 +65,8 @@ class ClusterCalls(ControlBase):
                     raise Unsupported(f"the cluster cannot be renamed to {name!r}")
                 check_policy_known(tx, request.spec)
                 check_required(tx, request.spec)
+                if request.spec.HasField("lost_after"):
+                    tx.check_level("--lost-after", 4)
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))

@@ -136,6 +136,8 @@ def _node(node: Node, old: StoreObject | None) -> dict[str, str] | None:
             },
         )
     )
+    if "state.new" in changes and node.status.message:
+        changes["reason"] = node.status.message
     return made | changes if changes or old.spec != node.spec else None
 
 

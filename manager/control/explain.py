@@ -5,7 +5,8 @@ from typing import Any
 
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
-from flota.manager.control.redaction import shown_service, shown_task
+from flota.manager.control.redaction import shown_service
+from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.rebalance import Move, plan
 from flota.manager.orchestrator.tasks import new_task
@@ -44,7 +45,7 @@ class Explaining(ControlBase):
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
         told: set[tuple[int, str]] = set()
         for task in sorted(tasks, key=lambda task: (task.slot, task.node_id, task.meta.created_at.ToNanoseconds())):
-            explanation = TaskExplanation(task=shown_task(task))
+            explanation = TaskExplanation(task=shown_with_node(task, store))
             alike = (task.spec_version.index, task.node_id)
             if _waits_for_a_node(task) and alike not in told:
                 # The others of its kind are refused for the same reasons.

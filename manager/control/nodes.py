@@ -7,6 +7,7 @@ SwarmKit's manager/controlapi/node.go.
 from collections.abc import Iterable
 from typing import Any
 
+from flota.manager.availability import is_restarting
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.lookup import find, matching, name_of
@@ -131,7 +132,7 @@ def check_removal(node: Node, members: list[MemberStatus], force: bool) -> None:
         raise FailedPrecondition(
             f"node {name_of(node) or node.id} is a manager and a member of the Raft group: demote it to worker first"
         )
-    if node.status.state != NodeState.NODE_STATE_DOWN and not force:
+    if node.status.state != NodeState.NODE_STATE_DOWN and not is_restarting(node) and not force:
         state = NodeState.Name(node.status.state).removeprefix("NODE_STATE_").lower()
         raise FailedPrecondition(
             f"node {name_of(node) or node.id} is {state}, not down: stop flota on it first, or use force"

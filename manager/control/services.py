@@ -104,7 +104,7 @@ class Services(ControlBase):
         looked_at = 0
         for service in filter(None, asked):
             tasks = store.tasks.by("service", service.id)
-            answer.statuses.append(status_of(service, tasks))
+            answer.statuses.append(status_of(service, tasks, store.nodes.get))
             looked_at += len(tasks)
             if looked_at > _TASKS_AT_ONCE:
                 # The event loop carries heartbeats, too.

@@ -4,17 +4,19 @@ For a job these are the tasks of its current run that are under way; what has co
 `2/2 (3/10 completed)` can be said of a job of ten of which two run at a time.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from flota.specs.defaults import mode_of
 from flota.specs.service_tasks import given_up, is_idle, is_outdated
 from flota.v1.control_pb2 import ServiceStatus
-from flota.v1.objects_pb2 import Service, Task
-from flota.v1.types_pb2 import TaskState
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import NodeState, TaskState
 
 
-def status_of(service: Service, tasks: Collection[Task]) -> ServiceStatus:
-    """Counts over the service's tasks. A task on its way out does not count as running, though it may still be."""
+def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None]) -> ServiceStatus:
+    """Counts over the service's tasks. A task that gets no traffic does not count as running, though it may still be:
+    it is on its way out, or its node is silent.
+    """
     mode = mode_of(service.spec)
     job = mode in ("replicated_job", "global_job")
     iteration = service.job_status.iteration.index
@@ -30,7 +32,7 @@ def status_of(service: Service, tasks: Collection[Task]) -> ServiceStatus:
             continue
         state = task.status.state
         wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
-        if wanted and state == TaskState.TASK_STATE_RUNNING:
+        if wanted and state == TaskState.TASK_STATE_RUNNING and not _is_down(node_of(task.node_id)):
             running += 1
             version = task.spec_version.index
             if version not in outdated:
@@ -60,3 +62,7 @@ def status_of(service: Service, tasks: Collection[Task]) -> ServiceStatus:
         updated_tasks=updated,
         given_up_tasks=len(given_up(service, tasks)) if has_ended and not is_idle(service) else 0,
     )
+
+
+def _is_down(node: Node | None) -> bool:
+    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN

@@ -11,6 +11,7 @@ from typing import Any
 from flota.manager.control.base import ControlBase
 from flota.manager.control.redaction import shown_task
 from flota.manager.operations.lookup import find, matching
+from flota.manager.orchestrator.lost_nodes import waiting_in_words
 from flota.manager.store import Store
 from flota.rpc.answering import Encoded
 from flota.v1.control_pb2 import (
@@ -21,6 +22,7 @@ from flota.v1.control_pb2 import (
     ListTasksResponse,
 )
 from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import NodeState
 
 # Some milliseconds of work.
 _AT_ONCE = 300
@@ -32,7 +34,7 @@ class Tasks(ControlBase):
     async def GetTask(self, request: GetTaskRequest, context: Any) -> GetTaskResponse:
         """One task by id or full name."""
         store = await self._fresh()
-        return GetTaskResponse(task=shown_task(find(store.tasks, "task", request.task_id)))
+        return GetTaskResponse(task=shown_with_node(find(store.tasks, "task", request.task_id), store))
 
     async def ListTasks(  # type: ignore[override]  # the stub knows no answers that are encoded
         self, request: ListTasksRequest, context: Any
@@ -41,17 +43,30 @@ class Tasks(ControlBase):
         store = await self._fresh()
         tasks = _candidates(store, request.filters)
         if len(tasks) <= _AT_ONCE:
-            return _answer(tasks, request.filters)
+            return _answer(tasks, request.filters, store)
         parts = []
         for first in range(0, len(tasks), _AT_ONCE):
-            parts.append(_answer(tasks[first : first + _AT_ONCE], request.filters).SerializeToString())
+            parts.append(_answer(tasks[first : first + _AT_ONCE], request.filters, store).SerializeToString())
             await asyncio.sleep(0)
         # Encoded one after the other they are one list: protobuf.dev/programming-guides/encoding/#last-one-wins
         return Encoded(b"".join(parts))
 
 
-def _answer(tasks: Iterable[Task], filters: ListFilters) -> ListTasksResponse:
-    return ListTasksResponse(tasks=map(shown_task, _select(tasks, filters)))
+def _answer(tasks: Iterable[Task], filters: ListFilters, store: Store) -> ListTasksResponse:
+    return ListTasksResponse(tasks=(shown_with_node(task, store) for task in _select(tasks, filters)))
+
+
+def shown_with_node(task: Task, store: Store) -> Task:
+    """The task as users see it. Its status is what its node said last: if that is silent, the error says so."""
+    shown, node = shown_task(task), store.nodes.get(task.node_id)
+    if node is None or (node.status.state == NodeState.NODE_STATE_READY and not task.HasField("set_aside")):
+        return shown
+    if not (words := waiting_in_words(task, store.services.get(task.service_id), node, store.cluster)):
+        return shown
+    told = Task()
+    told.CopyFrom(shown)
+    told.status.error = words
+    return told
 
 
 def _candidates(store: Store, filters: ListFilters) -> list[Task]:

@@ -23,6 +23,7 @@ from flota.manager.dispatcher.front_doors import FrontDoors
 from flota.manager.dispatcher.front_doors import Key as Key
 from flota.manager.dispatcher.peers import (
     Endpoint,
+    as_sent,
     endpoint_of,
     is_ready,
     node_peer,
@@ -35,6 +36,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_set_aside
 from flota.v1.types_pb2 import NodeState, TaskState
 
 
@@ -83,6 +85,8 @@ class Assignments:
         self._services: dict[str, dict[str, AssignmentChange]] = {}
         self._networks_of_service: dict[str, set[str]] = {}
         self._endpoints: dict[str, Endpoint] = {}
+        # Nodes that are DOWN: traffic avoids their tasks, whatever becomes of those.
+        self._silent: set[str] = set()
         # The ingress network's id ("" = there is none), services that publish ports on it, nodes that can answer them.
         self._ingress = ""
         self._publishing: set[str] = set()
@@ -127,7 +131,7 @@ class Assignments:
                 yield self._doors.visible_to(node_id, change)
             yield from self._peers.get(network_id, {}).values()
         for task in tasks:
-            yield AssignmentChange(action=_UPDATE, task=task)
+            yield AssignmentChange(action=_UPDATE, task=as_sent(task))
 
     def senders(self, task_id: str) -> dict[str, list[Key]]:
         """Node → the keys under which it knows the task as a peer: all nodes that may send to it, its own too."""
@@ -148,7 +152,7 @@ class Assignments:
         if kind == "task":
             task = self._tables.tasks.get(id)
             if task is not None and task.node_id == node_id and _is_assigned(task):
-                yield AssignmentChange(action=_UPDATE, task=task)
+                yield AssignmentChange(action=_UPDATE, task=as_sent(task))
         elif node_id not in self._holders.get(key if len(key) == 2 else ("network", id), ()):
             return
         elif kind == "peer" or kind == "service":
@@ -195,6 +199,9 @@ class Assignments:
         was, now = self._placements.get(task.id), None if new is None else _placement(new)
         if was != now:
             self._place(task, was, now)
+        is_settled = old is not None and is_set_aside(old) and not is_set_aside(task)
+        if now is not None and is_settled:
+            self._set_peers(task)
         was_assigned, is_assigned = old is not None and _is_assigned(old), new is not None and _is_assigned(new)
         if is_assigned != was_assigned or (is_assigned and _differs(old, new)):
             self._touch((task.node_id,), (("task", task.id),), self._urgency(task, was, now))
@@ -250,7 +257,7 @@ class Assignments:
 
     def _set_peers(self, task: Task) -> None:
         endpoint = self._endpoints.get(task.node_id)
-        for peer in peers_of(task, endpoint or Endpoint(""), self._is_encrypted):
+        for peer in peers_of(task, self._gets_traffic(task), endpoint or Endpoint(""), self._is_encrypted):
             if endpoint is None:
                 # Its node was removed from the cluster.
                 self._drop_peer(peer.network_id, task.id)
@@ -261,6 +268,15 @@ class Assignments:
                 peers[task.id] = AssignmentChange(action=_UPDATE, peer=peer)
                 withdrawn = known is not None and known.peer.ready and not peer.ready
                 self._touch_peer(peer.network_id, task.id, Urgency.WITHDRAWN if withdrawn else Urgency.SPREAD)
+
+    def _gets_traffic(self, task: Task) -> bool:
+        """Not while its node is silent. If it is set aside: from its node's return, unless a stand-in serves."""
+        if task.node_id in self._silent or not is_ready(as_sent(task)):
+            return False
+        return not is_set_aside(task) or not any(
+            is_ready(other) and other.node_id not in self._silent
+            for other in self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+        )
 
     def _is_encrypted(self, network_id: str) -> bool:
         network = self._tables.networks.get(network_id)
@@ -281,11 +297,13 @@ class Assignments:
             self._touch(holders, (("peer", network_id, task_id),), urgency)
 
     def _set_node(self, node: Node, removed: bool) -> None:
-        """Other nodes are told only if its address changed, or whether it answers published ports."""
+        """Other nodes are told only if its address changed, and when it falls silent or returns."""
         endpoint = None if removed else endpoint_of(node)
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
-        if moved:
+        silent = not removed and node.status.state == NodeState.NODE_STATE_DOWN
+        if moved or silent != (node.id in self._silent):
+            (self._silent.add if silent else self._silent.discard)(node.id)
             if endpoint is None:
                 self._endpoints.pop(node.id, None)
             else:
@@ -399,7 +417,7 @@ def _placement(task: Task) -> _Placement | None:
         *(("secret", reference.secret_id) for reference in container.secrets),
         *(("config", reference.config_id) for reference in container.configs),
     ]
-    return _Placement(task.node_id, tuple(dict.fromkeys(needs)), is_ready(task))
+    return _Placement(task.node_id, tuple(dict.fromkeys(needs)), is_ready(as_sent(task)))
 
 
 def _differs(old: Task | None, new: Task | None) -> bool:
@@ -408,6 +426,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
     assert new is not None
     return (
         old.desired_state != new.desired_state
+        or is_set_aside(old) != is_set_aside(new)
         or old.endpoint != new.endpoint
         or old.networks != new.networks
         or old.spec != new.spec

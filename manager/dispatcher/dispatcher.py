@@ -1,6 +1,6 @@
 """The Dispatcher service on the leader: calls, passed to the state of the term (term.py)."""
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from functools import partial
 from random import Random
 from typing import Any
@@ -16,6 +16,8 @@ from flota.rpc.errors import Unavailable, Unsupported
 from flota.v1 import dispatcher_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import (
+    AnnounceRestartRequest,
+    AnnounceRestartResponse,
     AssignmentsMessage,
     AssignmentsRequest,
     AttachNetworkRequest,
@@ -61,12 +63,13 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         root_ca: Callable[[], bytes],
         own_node_id: str = "",
         credential_helpers: Mapping[str, str] | None = None,
+        unreachable: Callable[[], Collection[str]] = tuple,
     ) -> None:
         """`managers` are the addresses workers may connect to, `root_ca` PEM of the roots they shall trust,
-        `credential_helpers` see registry_auth.py."""
+        `credential_helpers` see registry_auth.py, `unreachable` the nodes of managers that do not answer."""
         self._store = store
         self._helpers = Helpers(credential_helpers or {})
-        self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id)
+        self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id, unreachable)
         self._term: Term | None = None
 
     async def run(self) -> None:
@@ -123,6 +126,11 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """Raises Unavailable, FailedPrecondition (it is over)."""
         self._now().end_session(current_caller().node_id, request.session_id)
         return EndSessionResponse()
+
+    async def AnnounceRestart(self, request: AnnounceRestartRequest, context: Any) -> AnnounceRestartResponse:
+        """Raises Unavailable, FailedPrecondition (the session is over)."""
+        await self._now().announce_restart(current_caller().node_id, request.session_id)
+        return AnnounceRestartResponse()
 
     async def Heartbeat(self, request: HeartbeatRequest, context: Any) -> HeartbeatResponse:
         """Raises Unavailable, FailedPrecondition (the session is over)."""

@@ -6,19 +6,22 @@ and a session that begins and ends quickly never leaves the older state behind.
 """
 
 import asyncio
+import math
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 import structlog
 
-from flota.manager.clock import Clock, timestamp
+from flota.manager.availability import LOST_AGAIN_WITHIN
+from flota.manager.clock import Clock, seconds, timestamp
 from flota.manager.dispatcher import sanitizing
 from flota.manager.dispatcher.metrics import TRANSITIONS
+from flota.manager.dispatcher.presence import Loss
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError
-from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.objects_pb2 import Node, NodeDescription, NodeStatus
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("dispatcher")
@@ -37,6 +40,21 @@ class Wish:
     reason: str
     description: NodeDescription | None = None
     address: str | None = None
+    # Wall seconds, as in NodeStatus.
+    silent_since: float | None = None
+    replace_after: float | None = None
+    back_by: float | None = None
+    # Whether it is DOWN by a fault of its own.
+    is_loss: bool = False
+
+    @classmethod
+    def of(cls, state: State, reason: str, loss: Loss | None, offset: float) -> "Wish":
+        """For a change that presence found; `offset` turns its times into wall seconds."""
+        if loss is None:
+            return cls(state, reason)
+        replace_after = loss.replace_after + offset if math.isfinite(loss.replace_after) else None
+        since = loss.silent_since + offset
+        return cls(state, reason, silent_since=since, replace_after=replace_after, is_loss=loss.counts)
 
 
 class NodeWriter:
@@ -133,14 +151,15 @@ class NodeWriter:
             description = self._own(description, node_id, wish.address or stored.status.address, owners)
             description = description if description != stored.description else None
         elsewhere = wish.address is not None and stored.status.address != wish.address
-        if not (moves or description is not None or elsewhere):
+        has_times = wish.replace_after is not None or wish.back_by is not None
+        if not (moves or description is not None or elsewhere or has_times):
             return ""
         changed = Node()
         changed.CopyFrom(stored)
         if moves:
-            changed.status.state = wish.state
-            changed.status.message = wish.reason
-            changed.status.since.CopyFrom(timestamp(self._clock.now()))
+            _move(changed.status, wish, self._clock.now())
+        if moves or has_times:
+            _set_times(changed.status, wish)
         if description is not None:
             changed.description.CopyFrom(description)
         if elsewhere:
@@ -158,3 +177,27 @@ class NodeWriter:
         for field in owners.settle(node_id, seen, description):
             _log.warning("a node claims what is another's", node_id=node_id, field=field)
         return description
+
+
+def _move(status: NodeStatus, wish: Wish, now: float) -> None:
+    if wish.is_loss:
+        in_a_row = now < seconds(status.returned_at) + LOST_AGAIN_WITHIN
+        status.losses = status.losses + 1 if in_a_row else 1
+        status.ClearField("returned_at")
+    elif wish.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):
+        status.returned_at.CopyFrom(timestamp(now))
+    status.state = wish.state
+    status.since.CopyFrom(timestamp(now))
+
+
+def _set_times(status: NodeStatus, wish: Wish) -> None:
+    status.message = wish.reason
+    status.ClearField("silent_since")
+    status.ClearField("replace_after")
+    status.ClearField("back_by")
+    if wish.silent_since is not None:
+        status.silent_since.CopyFrom(timestamp(wish.silent_since))
+    if wish.replace_after is not None:
+        status.replace_after.CopyFrom(timestamp(wish.replace_after))
+    if wish.back_by is not None:
+        status.back_by.CopyFrom(timestamp(wish.back_by))

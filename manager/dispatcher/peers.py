@@ -6,7 +6,7 @@ from typing import NamedTuple
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import task_name
+from flota.v1.task_states import is_set_aside, task_name
 from flota.v1.types_pb2 import PortConfig, TaskState, TunnelKey
 
 
@@ -19,6 +19,17 @@ def is_ready(task: Task) -> bool:
     status = task.status
     runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
     return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
+
+
+def as_sent(task: Task) -> Task:
+    """The task as its worker is told of it: one that is set aside is neither stopped nor started."""
+    if not is_set_aside(task):
+        return task
+    sent = Task()
+    sent.CopyFrom(task)
+    started = task.status.state >= TaskState.TASK_STATE_STARTING
+    sent.desired_state = task.set_aside.desired_state if started else TaskState.TASK_STATE_READY
+    return sent
 
 
 def underlay_address(node: Node) -> str:
@@ -38,9 +49,9 @@ def endpoint_of(node: Node) -> Endpoint:
     return Endpoint(underlay_address(node), tuple(node.description.tunnel_keys))
 
 
-def peers_of(task: Task, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> Iterator[NetworkPeer]:
+def peers_of(task: Task, ready: bool, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> Iterator[NetworkPeer]:
     """The task's place on each of its networks; of which `is_encrypted` knows by their ids."""
-    name, ready = task_name(task), is_ready(task)
+    name = task_name(task)
     for attachment in task.networks:
         if attachment.addresses:
             yield NetworkPeer(

@@ -20,7 +20,7 @@ from flota.manager.task_status import note_start
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import may_advance, short_name
+from flota.v1.task_states import is_set_aside, may_advance, short_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
 Update = UpdateTaskStatusRequest.Update
@@ -171,10 +171,16 @@ class StatusWriter:
         stored = tx.tasks.get(update.task_id)
         if stored is None:
             return "gone"
-        if not _is_news(stored.status, update.status):
+        is_news = _is_news(stored.status, update.status)
+        if not is_news and not is_set_aside(stored):
             return "old"
         changed = Task()
         changed.CopyFrom(stored)
+        if is_set_aside(stored):
+            changed.set_aside.reported_at.CopyFrom(timestamp(now))
+        if not is_news:
+            tx.update(changed)
+            return "old"
         status = changed.status
         status.CopyFrom(update.status)
         bound(status)

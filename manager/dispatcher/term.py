@@ -14,7 +14,8 @@ from random import Random
 import structlog
 
 from flota.base.background import TaskGroup
-from flota.manager.clock import Clock
+from flota.manager.availability import is_restarting
+from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
 from flota.manager.dispatcher.connection_draining import ConnectionDraining
@@ -23,7 +24,7 @@ from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
 from flota.manager.dispatcher.outbox import Outbox, gap
-from flota.manager.dispatcher.presence import Presence
+from flota.manager.dispatcher.presence import RESTART_WITHIN, Presence
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.status import StatusWriter, Update
@@ -68,13 +69,14 @@ class Term:
         managers: Callable[[], list[Peer]],
         root_ca: Callable[[], bytes],
         own_node_id: str,
+        unreachable: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._store, self._clock = store, clock
         self._ask_managers, self._ask_root_ca = managers, root_ca
         self._time = asyncio.get_running_loop().time
         self._nodes = NodeWriter(store, clock)
         self._statuses = StatusWriter(store, clock, own_node_id, lambda: self._assignments.unready)
-        self._presence = Presence(rng, self._moved)
+        self._presence = Presence(rng, self._moved, own_node_id, unreachable)
         # How full each node is, as its last heartbeat said.
         self.usage: dict[str, NodeUsage] = {}
         self.images = ImageHolders(rng, self._host, self._processor)
@@ -98,7 +100,9 @@ class Term:
         self._set_period()
         self._assignments = Assignments(self._store, self._touch)
         for node in self._store.nodes:
-            if node.status.state != NodeState.NODE_STATE_DOWN:
+            if is_restarting(node):
+                self._presence.expect_restart(node.id, seconds(node.status.back_by) - self._clock.now(), self._time())
+            elif node.status.state != NodeState.NODE_STATE_DOWN:
                 self._expect(node.id)
 
     def end(self, error: FlotaError) -> None:
@@ -189,6 +193,16 @@ class Term:
         session = self._presence.session(node_id, session_id)
         self._presence.end_session(session)
         session.end(None)
+
+    async def announce_restart(self, node_id: str, session_id: str) -> None:
+        """The node's worker stops, its containers do not. Returns when the store has it. Raises FailedPrecondition."""
+        session = self._presence.session(node_id, session_id)
+        self._presence.announce_restart(session, self._time())
+        session.end(None)
+        reason = "its daemon stopped in order; its containers run on"
+        back_by = self._clock.now() + RESTART_WITHIN
+        self._nodes.want(node_id, Wish(NodeState.NODE_STATE_DISCONNECTED, reason, back_by=back_by))
+        await self._nodes.written(node_id)
 
     def heartbeat(
         self,
@@ -390,7 +404,9 @@ class Term:
             self._nodes.want(node_id, Wish(NodeState.NODE_STATE_UNKNOWN, "not heard of since the leader changed"))
 
     def _moved(self, node_id: str, state: State, reason: str) -> None:
-        self._nodes.want(node_id, Wish(state, reason))
+        self._nodes.want(
+            node_id, Wish.of(state, reason, self._presence.loss(node_id), self._clock.now() - self._time())
+        )
 
     def _touch(self, nodes: Collection[str], keys: Iterable[Key], urgency: Urgency) -> None:
         if not self._outboxes:

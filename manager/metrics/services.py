@@ -12,8 +12,8 @@ from flota.manager.control.statuses import status_of
 from flota.manager.store import Store
 from flota.manager.store.schema import StoreObject
 from flota.specs.defaults import mode_of
-from flota.v1.objects_pb2 import Service, Task
-from flota.v1.types_pb2 import UpdateStatus
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import NodeState, UpdateStatus
 
 # Seconds between looks.
 _PERIOD = 1.0
@@ -44,6 +44,13 @@ class ServiceMetrics:
         if service_id:
             self._changed[service_id] = None
             self._news.set()
+
+    def note_node(self, node: Node, old: StoreObject | None) -> None:
+        """The tasks of a node that is DOWN do not count as running."""
+        down = NodeState.NODE_STATE_DOWN
+        if isinstance(old, Node) and (old.status.state == down) != (node.status.state == down):
+            for task in self._store.tasks.by("node", node.id):
+                self.note(task)
 
     def look_at_all(self) -> None:
         """Look at all services anew: it is unknown which have changed."""
@@ -77,7 +84,7 @@ class ServiceMetrics:
             del self._shown[service_id]
         if service is None:
             return
-        status = status_of(service, self._store.tasks.by("service", service_id))
+        status = status_of(service, self._store.tasks.by("service", service_id), self._store.nodes.get)
         self._desired.labels(*labels[:-1]).set(status.desired_tasks)
         self._running.labels(*labels[:-1]).set(status.running_tasks)
         if labels[-1]:

@@ -10,6 +10,7 @@ from flota.manager.metrics.services import ServiceMetrics
 from flota.manager.store import Event, Store, WatchClosed
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_set_aside
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # How the metrics call the states.
@@ -24,6 +25,8 @@ class StoreMetrics:
         self._store = store
         self.tasks = Gauge("flota_manager_tasks", "Tasks by observed state.", ["state"], registry=registry)
         self.nodes = Gauge("flota_manager_nodes", "Nodes by state.", ["state"], registry=registry)
+        text = "Tasks of silent nodes that may still run, and are wanted again if their node returns in time."
+        self.set_aside = Gauge("flota_manager_tasks_set_aside", text, registry=registry)
         plain = {word: f"{word.capitalize()}s in the store." for word in ("service", "network", "secret", "config")}
         self.plain = {word: Gauge(f"flota_manager_{word}s", text, registry=registry) for word, text in plain.items()}
         self._services = ServiceMetrics(store, registry)
@@ -58,6 +61,8 @@ class StoreMetrics:
             self.tasks.labels(_TASK_STATES[state]).set(count)
         for node_state, count in Counter(node.status.state for node in self._store.nodes).items():
             self.nodes.labels(_NODE_STATES[node_state]).set(count)
+        unwanted = self._store.tasks.by("desired_state", TaskState.TASK_STATE_SHUTDOWN)
+        self.set_aside.set(sum(map(is_set_aside, unwanted)))
         tables: dict[str, Sized] = {
             "service": self._store.services, "network": self._store.networks,
             "secret": self._store.secrets, "config": self._store.configs,
@@ -69,9 +74,15 @@ class StoreMetrics:
     def _note(self, events: Iterable[Event]) -> None:
         """Take over one transaction's events, with one change of a gauge for all tasks that went the same way."""
         tasks, nodes = Counter[int](), Counter[int]()
+        set_aside = 0
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE
             self._services.note(event.object)
+            if isinstance(event.object, Node):
+                self._services.note_node(event.object, event.old)
+            elif isinstance(event.object, Task):
+                was = isinstance(event.old, Task) and is_set_aside(event.old)
+                set_aside += (not removed and is_set_aside(event.object)) - was
             if isinstance(event.object, Task | Node):
                 states = tasks if isinstance(event.object, Task) else nodes
                 if isinstance(event.old, Task | Node):
@@ -82,6 +93,8 @@ class StoreMetrics:
                 self.plain[event.word].inc()
             elif removed:
                 self.plain[event.word].dec()
+        if set_aside:
+            self.set_aside.inc(set_aside)
         for gauge, names, moved in ((self.tasks, _TASK_STATES, tasks), (self.nodes, _NODE_STATES, nodes)):
             for state, count in moved.items():
                 if count:

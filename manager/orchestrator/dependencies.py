@@ -6,11 +6,12 @@ change is replaced in order (only what is gone or was stopped meanwhile is not w
 alone whatever becomes of what it depends on: restarts and more replicas do not wait.
 """
 
-from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
 from flota.specs.service_tasks import has_done_its_work, is_asleep, is_outdated
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
 _JOBS = ("replicated_job", "global_job")
@@ -81,6 +82,8 @@ def _places(other: Service, condition: "Dependency.Condition.ValueType", tables:
         if job and task.job_iteration.index != other.job_status.iteration.index:
             continue
         if not _is_there(task, condition, job, other):
+            continue
+        if not is_terminal(task) and is_gone(task, tables.nodes.get(task.node_id)):
             continue
         if not job and is_outdated(other, task, tables.nodes.get(task.node_id)):
             continue

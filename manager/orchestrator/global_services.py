@@ -7,7 +7,7 @@ scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/g
 from flota.manager.availability import availability
 from flota.manager.orchestrator import update
 from flota.manager.orchestrator.own_spec import awaits_update
-from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, reconcile
+from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Service
@@ -26,7 +26,9 @@ def decide(service: Service, world: World) -> Decision:
         if must_leave(node) or not fits:
             if slot is not None:
                 why = "its node does not take the service's tasks any longer"
-                decision.groups += drop(service, slot.live, TaskState.TASK_STATE_SHUTDOWN, world, why)
+                give_up(service, slot.live, world, decision, why)
+            continue
+        if node.id in world.undecided:
             continue
         if availability(node) == NodeAvailability.NODE_AVAILABILITY_PAUSE:
             # Neither new tasks nor updates; a successor that is waiting already still gets its turn.

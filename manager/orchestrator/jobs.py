@@ -7,7 +7,17 @@ numbered from 1. Semantics otherwise: SwarmKit's manager/orchestrator/jobs.
 
 from flota.manager.availability import availability
 from flota.manager.orchestrator.replicated import lowest_free
-from flota.manager.orchestrator.slots import Decision, Key, Slot, World, by_slot, drop, fill, reconcile
+from flota.manager.orchestrator.slots import (
+    Decision,
+    Key,
+    Slot,
+    World,
+    by_slot,
+    drop,
+    fill,
+    give_up,
+    reconcile,
+)
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Service, Task
@@ -41,11 +51,11 @@ def decide_global(service: Service, world: World) -> Decision:
     slots = _slots(service, world, decision, per_node=True)
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
-        if slot is not None and _is_complete(slot):
+        if (slot is not None and _is_complete(slot)) or node.id in world.undecided:
             continue
         if must_leave(node) or not node_fits(service.spec.task.placement.constraints, node):
             if slot is not None:
-                decision.groups += drop(service, slot.live, TaskState.TASK_STATE_SHUTDOWN, world)
+                give_up(service, slot.live, world, decision, "")
         elif slot is not None and slot.live:
             reconcile(service, slot, world, decision)
         elif availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE:

@@ -10,19 +10,20 @@ from dataclasses import replace
 from random import Random
 
 from flota.manager.clock import Clock
-from flota.manager.orchestrator import dependencies, global_services, jobs, replicated
+from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
+from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, returned
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.equipment import Equipment
 from flota.manager.orchestrator.own_spec import updated_in_place
 from flota.manager.orchestrator.slots import Decision, World, drop
-from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated, place_of
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_set_aside, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -53,6 +54,12 @@ def decide(service_id: str, world: World) -> Decision:
     if mode_of(service.spec) == UNKNOWN_MODE:
         # A newer leader's: its tasks stay as they are until there is one again.
         return Decision()
+    aside = returned.to_decide(service, tasks, world)
+    returns = returned.decide(service, aside, world)
+    if returns.groups:
+        # The rest is decided when that is committed.
+        returns.waits = bool(service.waits_for)
+        return returns
     if is_idle(service):
         wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
         why = "no request came: the service sleeps" if is_asleep(service) else "the service was stopped"
@@ -64,14 +71,17 @@ def decide(service_id: str, world: World) -> Decision:
         service = Service()
         service.CopyFrom(before)
         service.waits_for = waiting
+    undecided = frozenset(map(place_of, aside))
     if waiting and not dependencies.has_begun(service, world.tables):
         decision = Decision()
     else:
-        decision = _MODES[mode_of(service.spec)](service, replace(world, held=waiting))
+        decision = _MODES[mode_of(service.spec)](service, replace(world, held=waiting, undecided=undecided))
     if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):
         decision.groups.append(Group(service.id, update=[service]))
     _update_in_place(service, tasks, world, decision)
     decision.waits = bool(waiting)
+    if returns.wake_at is not None:
+        decision.wake(returns.wake_at)
     return decision
 
 
@@ -120,7 +130,7 @@ class Orchestrator(WatchLoop):
     """A loop of the leader."""
 
     name = "orchestrator"
-    kinds = ("service", "task", "node")
+    kinds = ("service", "task", "node", "cluster")
 
     def __init__(self, store: Store, clock: Clock, rng: Random, equipment: Equipment | None = None) -> None:
         super().__init__(store, clock)
@@ -161,6 +171,7 @@ class Orchestrator(WatchLoop):
     async def _round(self) -> float:
         """Decide some of the dirty services and commit."""
         world = World(self._store, self._clock.now(), self._rng, self._leads_since)
+        world.found_by = self._leads_since + LEADER_FOUND_WITHIN
         groups: list[Group] = []
         looked_at = 0
         for service_id in list(self._dirty)[:_SERVICES_AT_ONCE]:
@@ -251,6 +262,13 @@ class Orchestrator(WatchLoop):
                 self._touch_waiting(event.object.spec.annotations.name)
             elif isinstance(event.object, Node):
                 self._note_node(event.object, event)
+            elif isinstance(event.object, Cluster) and isinstance(event.old, Cluster):
+                self._note_cluster(event.object, event.old)
+
+    def _note_cluster(self, cluster: Cluster, old: Cluster) -> None:
+        if cluster.spec.lost_after != old.spec.lost_after:
+            for service in self._store.services:
+                self._touch(service.id)
 
     def _note_task(self, task: Task, event: Event) -> None:
         old = event.old
@@ -271,8 +289,14 @@ class Orchestrator(WatchLoop):
             or old.room_after != task.room_after
         )
         awaited = told and (task.moves or task.standby or task.on_trial or self._is_updating(task.service_id))
-        if ended or awaited or old.desired_state != task.desired_state or old.evicted != task.evicted:
+        # Whether it or its stand-in runs on depends on both.
+        contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
+        if ended or awaited or contested or old.desired_state != task.desired_state or old.evicted != task.evicted:
             self._touch(task.service_id)
+
+    def _is_contested(self, task: Task) -> bool:
+        in_slot = self._store.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+        return any(is_set_aside(one) and not is_gone(one, self._store.nodes.get(one.node_id)) for one in in_slot)
 
     def _is_updating(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)
@@ -284,7 +308,7 @@ class Orchestrator(WatchLoop):
         matters = not isinstance(old, Node) or event.kind != StoreAction.KIND_UPDATE or is_news_for_tasks(old, node)
         for task in self._store.tasks.by("node", node.id):
             # Where a task moves to has to be ready.
-            if matters or task.moves:
+            if matters or task.moves or is_set_aside(task):
                 self._touch(task.service_id)
         if matters:
             for service in self._store.services:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
+from flota.manager.orchestrator.lost_nodes import is_away
 from flota.manager.orchestrator.migration import failed_to_move
 from flota.manager.orchestrator.restart import stopping
 from flota.manager.orchestrator.slots import by_slot
@@ -66,6 +67,8 @@ def settled(service: Service, tables: ReadTables) -> bool:
         return False
     tasks = tables.tasks.by("service", service.id)
     if stopping("", tasks, tables.nodes.get):
+        return False
+    if any(task.desired_state == _RUNNING and is_away(tables.nodes.get(task.node_id)) for task in tasks):
         return False
     slots = by_slot(service, tasks, per_node=False)
     return all(
@@ -144,6 +147,7 @@ class _Part:
         if demand.binpack:
             return None
         avoided = {task.node_id for task in all_tasks if failed_to_move(task, now - FAILURES_COUNT_FOR)}
+        avoided |= picture.nodes.unsteady(now)
         return cls(service, tasks, demand, picture, avoided)
 
     @property

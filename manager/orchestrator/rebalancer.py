@@ -91,8 +91,7 @@ class Rebalancer(WatchLoop):
         self._dirty = False
         self._alarm = math.inf
         failed = await self._commit(self._arrivals.departed(self._store))
-        due_at = self._arrivals.due_at
-        if not failed and due_at is not None and due_at <= self._clock.now():
+        if self._arrivals.is_due(self._clock.now()) and not failed:
             failed = await self._commit(self._due_requests()) or await self._commit(self._arrivals.handled(self._store))
         if not failed:
             failed = await self._commit(await self._moves(self._due()))

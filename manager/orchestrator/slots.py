@@ -10,6 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from random import Random
 
+from flota.manager.clock import seconds
+from flota.manager.orchestrator import lost_nodes
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.leaving import is_moved
@@ -37,8 +39,8 @@ from flota.manager.orchestrator.tasks import (
 from flota.manager.store import ReadTables
 from flota.specs.service_tasks import is_job, is_outdated, was_stopped_with_its_service
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.task_states import is_terminal
-from flota.v1.types_pb2 import Mount, TaskState, UpdateStatus
+from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
 
 Key = int | str
 
@@ -54,6 +56,10 @@ class World:
     leads_since: float = 0.0
     # What the service at hand waits for before its update goes on; "" = nothing.
     held: str = ""
+    # From when on every worker can have found this leader (wall seconds).
+    found_by: float = 0.0
+    # Slots of the service at hand that wait for returned.py: a task was set aside, and its node is back or may be.
+    undecided: frozenset[Key] = frozenset()
 
     @property
     def cluster(self) -> Cluster | None:
@@ -125,7 +131,7 @@ def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key
 
 
 def _age(task: Task) -> tuple[int, int, int, str]:
-    made = task.meta.created_at
+    made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
     return made.seconds, made.nanos, task.meta.version.index, task.id
 
 
@@ -152,32 +158,72 @@ def has_ended(task: Task, world: World) -> bool:
     return is_terminal(task) or bool(task.evicted or (task.node_id and must_leave(world.node(task.node_id))))
 
 
+def _awaited_until(service: Service, task: Task, world: World) -> float:
+    """Until when a task counts as running on a node that does not answer (wall seconds; 0 = its node is not away)."""
+    node = world.node(task.node_id) if task.node_id else None
+    if node is None or node.status.state == NodeState.NODE_STATE_READY:
+        return 0.0
+    if not lost_nodes.is_away(node) or not lost_nodes.may_run(task) or is_set_aside(task):
+        return 0.0
+    at = lost_nodes.lost_at(service, node, world.cluster)
+    # A node that was DOWN under an earlier leader may have come back while there was none.
+    is_open = task.desired_state <= TaskState.TASK_STATE_COMPLETE or at > world.leads_since
+    return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
+
+
+def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Decision, why: str) -> None:
+    """Make tasks unwanted that belong to their node. Those of a silent node are set aside, when their time has come."""
+    for task in tasks:
+        if task.desired_state > TaskState.TASK_STATE_COMPLETE:
+            continue
+        if (at := _awaited_until(service, task, world)) > world.now:
+            decision.wake(at)
+            continue
+        stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is silent" if at else why)
+        if at:
+            lost_nodes.set_aside(stopped, task)
+        decision.groups.append(Group(service.id, update=[stopped]))
+
+
 def reconcile(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
     """Give ended tasks of a live slot their successors and start those whose turn has come.
 
-    True when something was done here, so that the updater keeps its hands off until that is committed.
+    True when something was done here, so that the updater keeps its hands off until that is committed; and while the
+    slot waits for a node that does not answer.
     """
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
     if end_trials(service, slot, world, decision):
+        return True
+    if slot.key in world.undecided:
         return True
     busy = False
     for task in slot.live:
         if task.desired_state > running or is_moved(service, task, world.tables):
             continue
-        if has_ended(task, world):
+        if (at := _awaited_until(service, task, world)) > world.now and not _serves_beside(slot, task, world):
+            busy = True
+            decision.wake(at)
+        elif has_ended(task, world):
             if waits(task, world.now):
                 decision.wake(task.not_before.seconds + task.not_before.nanos / 1e9)
                 continue
             busy = True
             decision.groups.append(_succeed(service, slot, task, world))
         elif task.desired_state == TaskState.TASK_STATE_READY:
-            at = may_start_at(task, world.in_slot(service.id, slot.key), world.node)
+            in_slot = world.in_slot(service.id, slot.key)
+            at = max(may_start_at(task, in_slot, world.node), _stopped_by(service, in_slot, world))
             if at <= world.now:
                 busy = True
                 decision.groups.append(Group(service.id, update=[wanted(task, running, world.now)]))
             else:
                 decision.wake(at)
     return busy
+
+
+def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:
+    """When the unwanted tasks of a slot whose nodes do not answer count as stopped (wall seconds)."""
+    unwanted = (task for task in in_slot if task.desired_state > TaskState.TASK_STATE_COMPLETE)
+    return max((_awaited_until(service, task, world) for task in unwanted), default=0.0)
 
 
 def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
@@ -192,7 +238,10 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     restarts = not replaced_already and should_restart(service, task, slot.tasks)
     if not replaced_already and not restarts:
         told = f"{why}; {no_restart_in_words(service, task)}"
-    group = Group(service.id, update=[wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)])
+    stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
+    if lost_nodes.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
+        lost_nodes.set_aside(stopped, task)
+    group = Group(service.id, update=[stopped])
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""
         told = f"{short(task.id)} {why}; {restarts_in_words(service, task, slot.tasks, world.node(task.node_id))}"
@@ -235,6 +284,7 @@ def fill(service: Service, key: Key, world: World, node_id: str = "", why: str =
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
     at_once = service.spec.HasField("sleep_after") and not _writes_to_shared_files(service)
     before = [] if at_once else stopping("", world.in_slot(service.id, key), world.node)
+    before += [one for one in world.in_slot(service.id, key) if _awaited_until(service, one, world) > world.now]
     task = fresh(service, key, world, TaskState.TASK_STATE_READY if before else running, node_id, why)
     if before:
         task.replaces = before[-1].id

@@ -54,10 +54,16 @@ def _below_max_replicas(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
     return nodes.by_service.get(demand.service_id, {}).get(info.id, 0) < demand.max_replicas
 
 
+def _takes_tasks(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+    return (info.available if demand.despite_pressure else info.ready) and info.id not in nodes.set_aside
+
+
 def _why_not_ready(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     state = NodeState.Name(info.node.status.state)[len("NODE_STATE_") :].lower()
     if info.node.status.state == NodeState.NODE_STATE_READY and info.node.description.shutting_down:
         return "its machine is shutting down"
+    if info.node.status.state == NodeState.NODE_STATE_READY and info.id in nodes.set_aside:
+        return "it has just returned, and its tasks are being accounted for"
     active = info.node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
     if info.node.status.state == NodeState.NODE_STATE_READY and active:
         short = [_SHORT.get(one, "something") for one in info.node.description.pressures]
@@ -117,7 +123,7 @@ def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 FILTERS = (
     Filter(
         "ready",
-        lambda demand, info, nodes: info.available if demand.despite_pressure else info.ready,
+        _takes_tasks,
         "1 node not available for new tasks",
         "{n} nodes not available for new tasks",
         _why_not_ready,

@@ -10,13 +10,14 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from flota.manager.availability import availability
+from flota.manager.availability import availability, steady_from
 from flota.manager.clock import seconds
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
 from flota.specs.constraints import node_fits
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.platforms import platform_fits
+from flota.v1.task_states import is_set_aside
 from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, TaskState
 
 # Seconds a failure counts, and how many make a node the last choice (SwarmKit's monitorFailures and maxFailures).
@@ -121,6 +122,9 @@ class NodeSet:
         self.room = 0
         # Services beside whose tasks others want to be: one more of theirs is room for those.
         self.attracting: set[str] = set()
+        # Tasks that are set aside, by node: a node that returns takes no others until it is known which of them run on.
+        self.set_aside: dict[str, set[str]] = {}
+        self._steady_from: dict[str, float] = {}
         self._held: dict[str, Held] = {}
         self._on_node: dict[str, set[str]] = {}
 
@@ -133,8 +137,29 @@ class NodeSet:
         self._note_volumes(node.id, before, frozenset(volume.name for volume in node.description.volumes))
         held = [self._held[task_id] for task_id in self._on_node.get(node.id, ())]
         info.describe(node, held)
+        if at := steady_from(node):
+            self._steady_from[node.id] = at
         self.epoch += 1
         self.room += 1
+
+    def unsteady(self, now: float) -> set[str]:
+        """The nodes that were lost again and again a short while ago."""
+        self._steady_from = {node_id: at for node_id, at in self._steady_from.items() if at > now}
+        return set(self._steady_from)
+
+    def _note_set_aside(self, task_id: str, node_id: str, is_so: bool) -> None:
+        there = self.set_aside.get(node_id)
+        if is_so and there is None:
+            self.set_aside[node_id] = {task_id}
+            self.epoch += 1
+        elif is_so and there is not None:
+            there.add(task_id)
+        elif there is not None and task_id in there:
+            there.remove(task_id)
+            if not there:
+                del self.set_aside[node_id]
+                self.epoch += 1
+                self.room += 1
 
     def drop_node(self, node_id: str) -> None:
         """A node is gone; what its tasks hold is forgotten."""
@@ -171,6 +196,8 @@ class NodeSet:
                 self.release(task.id)
             return
         active = task.desired_state <= TaskState.TASK_STATE_COMPLETE
+        if self.set_aside or not active:
+            self._note_set_aside(task.id, task.node_id, is_set_aside(task))
         if held is not None and held.node_id == task.node_id:
             if held.active != active:
                 held.active = active
@@ -250,6 +277,7 @@ class NodeSet:
         if held is None:
             return
         self._on_node[held.node_id].discard(task_id)
+        self._note_set_aside(task_id, held.node_id, False)
         if held.active:
             self._count(held, -1)
         info = self.nodes.get(held.node_id)
@@ -337,6 +365,7 @@ def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
     """Whether a node passes the filters that do not depend on what runs there."""
     return (
         info.ready
+        and info.id not in nodes.set_aside
         and (not demand.volumes or nodes.has_volumes(info.id, demand.volumes))
         and (not demand.constraints or node_fits(demand.constraints, info.node))
         and platform_fits(demand.platforms, info.node)

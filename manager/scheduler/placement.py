@@ -255,10 +255,10 @@ class _Run:
         usable = [info for info in infos if self._fits(info)]
         self._candidates = max(self._candidates, len(usable))
         of = (self._demand.service_id, self._demand.version)
-        failed = of in self._nodes.failed
+        failed, unsteady = of in self._nodes.failed, self._nodes.unsteady(self._now)
 
         def rank(info: NodeInfo) -> tuple[bool, float, int]:
-            bad = failed and info.recent_failures(of, self._now) >= TOO_MANY_FAILURES
+            bad = info.id in unsteady or (failed and info.recent_failures(of, self._now) >= TOO_MANY_FAILURES)
             return bad, -fullness(info), -info.active
 
         done = 0
@@ -318,6 +318,8 @@ class _Run:
                 failures = infos[rank & _PLACE_MASK].recent_failures(of, self._now)
                 if failures >= TOO_MANY_FAILURES:
                     ranks[at] = rank + failures * _FAILURE
+        if unsteady := self._nodes.unsteady(self._now):
+            ranks = [rank + _FAILURE * (infos[rank & _PLACE_MASK].id in unsteady) for rank in ranks]
         return ranks
 
 

@@ -51,6 +51,7 @@ SERVICE: Table = {
     ),
     "rollback.order": ("deploy.rollback_config.order", ""),
     "routes.*": ("x-flota.routes.*", ""),
+    "lost_after": ("x-flota.lost_after", ""),
     "sleep_after": ("x-flota.sleep_after", ""),
     "task.container": ("", ""),
     **{setting.field: (key, "") for key, setting in FIELDS.items()},

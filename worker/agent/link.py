@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import grpc
 import grpc.aio
 
-from flota.base.background import TaskGroup
+from flota.base.background import TaskGroup, cancel
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
@@ -21,6 +21,8 @@ from flota.worker.agent.session import Session, first_of
 _DECIDED = (grpc.ChannelConnectivity.READY, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 # For a connection beside one that works.
 _CONNECT_LIMIT = 10.0
+# Seconds by which each manager is tried before the next one, so that a healthy swarm has one handshake for each node.
+_HEAD_START = 0.1
 
 # Something else that needs the channel, such as the publisher of logs. It runs until cancelled; once the event is set
 # another channel takes this one's place: then it begins nothing new, and returns when what it has begun is over.
@@ -37,6 +39,7 @@ class Link:
         session: Callable[[grpc.aio.Channel], Session],
         companions: Sequence[Companion] = (),
     ) -> None:
+        self.address = address
         self._channel = node_channel(identity, address)
         # The certificate that it presents.
         self.certificate_pem = identity.certificate_pem
@@ -55,14 +58,15 @@ class Link:
         except TimeoutError:
             raise DeadlineExceeded(f"no new connection to this manager within {_CONNECT_LIMIT:g} s") from None
 
-    async def try_to_connect(self, limit: float) -> None:
-        """Until there is a connection, or there will be none: `open` says why. Raises Unavailable after `limit`."""
+    async def try_to_connect(self, limit: float) -> bool | None:
+        """True when there is a connection; False when there will be none, and `open` says why; None after `limit`."""
         try:
             async with asyncio.timeout(limit):
                 while (state := self._channel.get_state(try_to_connect=True)) not in _DECIDED:
                     await self._channel.wait_for_state_change(state)
         except TimeoutError:
-            raise Unavailable(f"no connection to this manager within {limit:g} s") from None
+            return None
+        return state == grpc.ChannelConnectivity.READY
 
     async def open(self, resume: str) -> None:
         """Open a session, or resume the session `resume`. Raises FlotaError."""
@@ -102,6 +106,40 @@ class Link:
         except FlotaError as error:
             self.lost = error
             self._retired.set()
+
+
+async def first_connected(
+    addresses: Sequence[str], make: Callable[[str], Link], limit: float, unreachable: Callable[[str], None]
+) -> Link:
+    """Connect to all managers at once (as RFC 8305 does with a host's addresses); the link that is there first.
+
+    If there is none, one that was refused, whose `open` says why. Raises Unavailable if none answers within `limit`.
+    """
+    waiting, links = list(addresses), list[Link]()
+    trying: dict[asyncio.Task[bool | None], Link] = {}
+    chosen: Link | None = None
+    try:
+        refused: Link | None = None
+        while waiting or trying:
+            if waiting:
+                links.append(make(waiting.pop(0)))
+                trying[asyncio.create_task(links[-1].try_to_connect(limit))] = links[-1]
+            pause = _HEAD_START if waiting else None
+            done, _ = await asyncio.wait(trying, timeout=pause, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                link = trying.pop(attempt)
+                if attempt.result():
+                    chosen = link
+                    return link
+                unreachable(link.address)
+                refused = refused or (link if attempt.result() is not None else None)
+        if refused is None:
+            raise Unavailable(f"no connection to any manager within {limit:g} s: {', '.join(addresses)}")
+        chosen = refused
+        return refused
+    finally:
+        await cancel(*trying)
+        await asyncio.gather(*(link.close() for link in links if link is not chosen))
 
 
 async def _run_companion(companion: Companion, channel: grpc.aio.Channel, retired: asyncio.Event) -> None:

@@ -1,9 +1,9 @@
-"""Selects the manager to connect to, with its timeouts and backoff. Pure.
+"""Selects the managers to connect to, with timeouts and backoff. Pure.
 
 Every session message brings the list of managers. One that failed goes to the end of the list; a successful session
 resets the backoff. Backoff is exponential with jitter, so that a cluster's workers do not reconnect all at once. The
-address that worked last is kept even if managers do not list it: this node may not reach the listed ones. When all of
-them have failed, the addresses through which the node joined are tried: it may know only one manager, which was gone
+address that worked last is kept even if managers do not list it: this node may not reach the listed ones. The
+addresses through which the node joined come last: it may know only one manager, which was gone
 before it sent the others.
 """
 
@@ -15,8 +15,8 @@ from flota.v1.types_pb2 import Peer
 _FIRST_WAIT = 0.1
 _LONGEST_WAIT = 2.0
 _GROWTH = 1.5
-# Seconds for a connection while there are others to try, and when all of them took too long. A machine that is gone
-# refuses nothing.
+# Seconds for a connection at first, and when all managers took too long again and again. A machine that is gone refuses
+# nothing.
 _SHORTEST_CONNECTING, _LONGEST_CONNECTING = 0.5, 8.0
 # Seconds for the answer to a heartbeat: a leader that is silent for as long is replaced by then, or about to be.
 _SHORTEST_PATIENCE = 1.0
@@ -47,26 +47,30 @@ class Managers:
         self._rng.shuffle(new)
         self._line = [address for address in self._line if address in told or address == self._good] + new
 
-    def pick(self) -> str:
-        """The one to try now; empty when none is known."""
+    def candidates(self) -> list[str]:
+        """Those to try now, all at once, the most promising first; empty when none is known."""
         everybody = [*self._line, *self._last_resort]
         if self._failed.issuperset(everybody):
             if self._failed:
                 self._connecting = min(_LONGEST_CONNECTING, 2 * self._connecting)
             self._failed.clear()
-        return next((address for address in everybody if address not in self._failed), "")
+        return [address for address in dict.fromkeys(everybody) if address not in self._failed]
 
     @property
     def connecting(self) -> float:
-        """Seconds for a connection to the one that was picked."""
+        """Seconds for a connection."""
         return self._connecting if len(self._line) > 1 else _LONGEST_CONNECTING
 
-    def failed(self, address: str) -> float:
-        """It could not be reached, or knows no leader. Seconds to wait before the next try."""
+    def unreachable(self, address: str) -> None:
+        """It is not tried again until all others have failed."""
         if address in self._line:
             self._line.remove(address)
             self._line.append(address)
         self._failed.add(address)
+
+    def failed(self, address: str) -> float:
+        """It could not be reached, or knows no leader. Seconds to wait before the next try."""
+        self.unreachable(address)
         wait = self._wait
         self._wait = min(_LONGEST_WAIT, wait * _GROWTH)
         return wait * self._rng.uniform(0.5, 1.0)

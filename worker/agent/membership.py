@@ -1,8 +1,8 @@
 """This node's membership in a cluster: always one session, with any manager that answers and the newest certificate.
 
-    pick a manager ──► session ──► it fails ──► wait a little ──► pick another
-                          │ assigned
-                          └──► overlay, secrets and configs, tasks: in this order, for a task rests on the others
+    connect to all managers ──► session with the first ──► it fails ──► wait a little ──► connect to the others
+                                   │ assigned
+                                   └──► overlay, secrets and configs, tasks: in this order, as a task needs the others
 
 When the node's certificate was replaced the session goes on over another connection (link.py), before the first one
 ends: calls to this node and log streams are not interrupted. Nor are calls in progress when a session fails.
@@ -31,13 +31,14 @@ from flota.rpc.errors import (
     PermissionDenied,
     ResourceExhausted,
     Unavailable,
+    Unsupported,
 )
 from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, SessionMessage
 from flota.v1.images_pb2 import GetImageHoldersResponse
 from flota.worker import metrics
 from flota.worker.agent.assignments import Assigned
 from flota.worker.agent.description import Description
-from flota.worker.agent.link import Companion, Link
+from flota.worker.agent.link import Companion, Link, first_connected
 from flota.worker.agent.managers import Managers, Patience
 from flota.worker.agent.reporter import Reporter
 from flota.worker.agent.session import Session
@@ -50,6 +51,8 @@ _LONG_WAIT = 3.0
 _REMOVED_AFTER = 3
 # Seconds between looks at this node's certificate, and between tries to connect with a new one.
 _LOOK = 1.0
+# Seconds in which a worker that stops tries to tell a manager, and between two tries.
+_ANNOUNCE_LIMIT, _ANNOUNCE_PAUSE = 3.0, 0.05
 
 
 class Taker(Protocol):
@@ -120,6 +123,7 @@ class Membership:
         self._logged_kind = ""
         self._error = ""
         self._connected = False
+        self._announcing = False
         self._left = asyncio.Event()
 
     @property
@@ -146,9 +150,12 @@ class Membership:
 
     async def _keep_sessions(self) -> None:
         while not self._left.is_set():
-            self._address = self._managers.pick()
+            if self._announcing:
+                # The announcement ends the session, and a new one would take it back.
+                await asyncio.sleep(_ANNOUNCE_PAUSE)
+                continue
             try:
-                await self._attempt(self._address)
+                await self._attempt()
             except FlotaError as error:
                 wait = self._after(self._address, error)
             except Exception as defect:  # noqa: BLE001 - a worker that lives can be told to do something else
@@ -166,6 +173,31 @@ class Membership:
                 await self._session.goodbye()
             except FlotaError as error:
                 _log.info("leaving without ending the session", reason=str(error))
+
+    async def announce_restart(self) -> None:
+        """Tell the managers that the worker stops while its containers run on, and open no further session.
+
+        A session that is just being opened, because the leader has changed, is waited for briefly.
+        """
+        try:
+            async with asyncio.timeout(_ANNOUNCE_LIMIT):
+                while not self._left.is_set():
+                    await self._try_to_announce()
+        except TimeoutError:
+            _log.warning("no manager was told that the containers run on", reason=self._error)
+
+    async def _try_to_announce(self) -> None:
+        try:
+            session = self._now()
+            self._announcing = True
+            await session.announce_restart()
+        except Unsupported:
+            _log.info("the leader is of an older release: this node has three heartbeats to be back")
+        except FlotaError:
+            self._announcing = False
+            await asyncio.sleep(_ANNOUNCE_PAUSE)
+            return
+        self._left.set()
 
     async def registry_auth(self, task_id: str) -> str:
         """Credentials for the registry of a task's image, from managers' helpers; empty when there are none."""
@@ -221,13 +253,15 @@ class Membership:
         if self._in_force is not None:
             await self._in_force()
 
-    async def _attempt(self, address: str) -> None:
-        if not address:
+    async def _attempt(self) -> None:
+        addresses = self._managers.candidates()
+        if not addresses:
             raise FailedPrecondition("no manager is known")
-        link = self._link(address)
+        self._address = addresses[0]
+        link = await first_connected(addresses, self._link, self._managers.connecting, self._managers.unreachable)
+        address = self._address = link.address
         try:
             self._description.refresh()
-            await link.try_to_connect(self._managers.connecting)
             await link.open(self._resume)
         except BaseException:
             await link.close()
@@ -331,7 +365,7 @@ class Membership:
 
     def _log_failure(self, error: FlotaError, had_session: bool) -> None:
         """Log why there is no session; the same reason is logged only once."""
-        if self._left.is_set():
+        if self._left.is_set() or self._announcing:
             return
         kind = type(error).__name__
         level = _log.warning if had_session else _log.info if kind != self._logged_kind else _log.debug

@@ -17,6 +17,7 @@ from flota.base.background import TaskGroup
 from flota.rpc.calls import messages, reply
 from flota.rpc.errors import DeadlineExceeded, FlotaError
 from flota.v1.dispatcher_pb2 import (
+    AnnounceRestartRequest,
     AssignmentsRequest,
     AttachNetworkRequest,
     ConfirmAssignmentsRequest,
@@ -121,6 +122,10 @@ class Session:
     async def goodbye(self) -> None:
         """The node leaves: its tasks may go elsewhere at once. Raises FlotaError."""
         await reply(self._stub.EndSession(EndSessionRequest(session_id=self.id), timeout=_GOODBYE_LIMIT))
+
+    async def announce_restart(self) -> None:
+        """The worker stops, and its containers run on. Raises FlotaError."""
+        await reply(self._stub.AnnounceRestart(AnnounceRestartRequest(session_id=self.id), timeout=_GOODBYE_LIMIT))
 
     async def registry_auth(self, task_id: str) -> str:
         """Credentials from managers' helpers for the registry of a task's image; may be empty. Raises FlotaError."""

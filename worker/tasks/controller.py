@@ -62,6 +62,8 @@ _GRACE = 10.0
 # then place another one elsewhere.
 _PAUSE = 1.0
 _TRIES = 10
+# Seconds between looks at a predecessor that has not ended.
+_LOOK = 0.05
 # Faults with a message for users; those that a retry will not mend, with the exceptions that it may.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
@@ -84,8 +86,12 @@ class Controller:
         status: TaskStatus | None = None,
         prepared: PreparedTask | None = None,
         found: ContainerState | None = None,
+        predecessor: "Callable[[Controller], Controller | None]" = lambda controller: None,
     ) -> None:
-        """`status`, `prepared` and `found`: the task's state and container from an earlier worker."""
+        """`status`, `prepared` and `found`: the task's state and container from an earlier worker.
+
+        `predecessor` gives a task whose program has to end before this one's is started.
+        """
         self.task = task
         self.status = status or TaskStatus(state=max(task.status.state, ASSIGNED))
         self.prepared = prepared
@@ -93,6 +99,7 @@ class Controller:
         self.since = asyncio.get_running_loop().time()
         self._parts = parts
         self._observed = observed
+        self._predecessor = predecessor
         self._launched = found is not None and (
             found.phase == Phase.RUNNING or (found.phase == Phase.ENDED and self.status.state >= STARTING)
         )
@@ -135,6 +142,11 @@ class Controller:
     def runs(self) -> bool:
         """Whether its program runs, as far as observed."""
         return self._launched and self._crash is None and not is_over(self.status.state)
+
+    @property
+    def ends(self) -> bool:
+        """Whether it is to stop, or has."""
+        return self._ends
 
     @property
     def health(self) -> ContainerHealth | None:
@@ -280,6 +292,9 @@ class Controller:
         self.prepared = await prepare(self.task, self._parts)
 
     async def _start(self) -> Outcome | None:
+        while not self._launched and (other := self._predecessor(self)) is not None:
+            self._observe(STARTING, f"waiting for task {other.id[:12]} to end on this node")
+            await asyncio.sleep(_LOOK)
         if not self._launched:
             self._launched = True
             try:

@@ -15,13 +15,13 @@ from flota.base.background import cancel
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import ContainerHealth, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, Mount, TaskStatus
 from flota.worker import metrics
 from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal, Remembered
-from flota.worker.tasks.state_machine import READY, RUNNING, is_over
+from flota.worker.tasks.state_machine import READY, RUNNING, STARTING, is_over
 
 _log = structlog.get_logger("tasks")
 
@@ -110,7 +110,7 @@ class Tasks:
             else:
                 seen.add(change.task.id)
                 self._assign(change.task)
-                if complete:
+                if complete or change.task.HasField("set_aside"):
                     self._report_again(change.task)
         if complete:
             for task_id in [one for one in self._controllers if one not in seen]:
@@ -165,15 +165,42 @@ class Tasks:
             self._run(controller)
 
     def _report_again(self, assigned: Task) -> None:
-        """Report a status again that the managers lack, perhaps because the manager that got it has failed."""
-        status = self._controllers[assigned.id].status
-        if status.state > assigned.status.state:
+        """Report a status again that the managers lack, perhaps because the manager that got it has failed.
+
+        Of a task that is set aside they wait for one, changed or not; unless it is about to end.
+        """
+        controller = self._controllers[assigned.id]
+        status = controller.status
+        goes_on = not controller.ends and (controller.runs or status.state < STARTING)
+        is_awaited = assigned.HasField("set_aside") and goes_on
+        if is_awaited or status.state > assigned.status.state:
             self._report(assigned.id, status)
+
+    def _predecessor(self, successor: Controller) -> Controller | None:
+        """A task of the same slot that still runs here although it is not wanted: both could write to the same files.
+
+        Without such files, a task that is meant to start first, or to wake its service, does not wait.
+        """
+        task = successor.task
+        writes = any(
+            mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and mount.source and not mount.read_only
+            for mount in task.spec.container.mounts
+        )
+        if not task.service_id or not (writes or (task.replaces and not task.on_trial)):
+            return None
+        for other in self._controllers.values():
+            same_slot = other.task.slot == task.slot and other.task.service_id == task.service_id
+            if same_slot and other.runs and (other.ends or other.task.HasField("set_aside")):
+                return other
+        return None
 
     def _make(self, task: Task, known: Remembered | None) -> Controller:
         found = self._unassigned.pop(task.id, None)
         status, prepared = (known.status, known.prepared) if known is not None else (None, None)
-        controller = Controller(task, self._parts, self._observed, status=status, prepared=prepared, found=found)
+        controller = Controller(
+            task, self._parts, self._observed, status=status, prepared=prepared, found=found,
+            predecessor=self._predecessor,
+        )  # fmt: skip
         if prepared is not None and not is_over(controller.status.state):
             self._parts.images.hold(task.id, prepared.image_id, *prepared.mounted_image_ids)
         self._controllers[task.id] = controller

@@ -24,6 +24,16 @@ def pretty_node(node: Node) -> str:
     lines.title("Status")
     lines.field("State", capital(word(NodeState.Name(node.status.state), "NODE_STATE_")), 1)
     lines.some("Message", node.status.message, 1)
+    status = node.status
+    for title, name in (
+        ("Silent Since", "silent_since"),
+        ("No Stand-ins Before", "replace_after"),
+        ("Expected By", "back_by"),
+    ):
+        if getattr(status, name).seconds:
+            lines.field(title, iso_time(getattr(status, name)), 1)
+    if status.losses > 1:
+        lines.field("Losses in a Row", status.losses, 1)
     lines.field("Availability", capital(availability(node.spec.availability)), 1)
     lines.some("Address", node.status.address, 1)
     if node.role != node.spec.desired_role:

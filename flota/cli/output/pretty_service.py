@@ -10,6 +10,7 @@ from flota.client.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
 from flota.specs.service_tasks import is_asleep
 from flota.specs.syntax.devices import format_device
+from flota.specs.syntax.lost_after import lost_after_text
 from flota.specs.syntax.units import format_cpus, format_duration, format_size, nanoseconds_of
 from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Service
@@ -56,6 +57,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
             lines.field(place_of(route), f"port {route.port or 80}", 1)
     for host, trouble in sorted(service.certificate_troubles.items()):
         lines.field(f"No Certificate for {host}", trouble)
+    if spec.HasField("lost_after"):
+        lines.field("Lost After", lost_after_text(spec.lost_after))
     if spec.rebalance:
         lines.field("Rebalance", word(RebalancePolicy.Name(spec.rebalance), "REBALANCE_POLICY_", "-"))
     _update_status(lines, service, updated)

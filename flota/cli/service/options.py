@@ -41,6 +41,8 @@ _SERVICE_VALUES = (
         "restart: replace an unhealthy task; unready: keep it running without traffic (restart)."),
     Setting("rebalance", "--rebalance", "off|on-join|always",
         "When to move running tasks to emptier nodes (default: the swarm's setting)."),
+    Setting("lost_after", "--lost-after", "DURATION|never",
+        "How long a node is silent before its tasks get stand-ins (default: the swarm's setting)."),
     Setting("task.placement.strategy", "--strategy", "spread|binpack",
         "Prefer the emptiest or the fullest nodes (default: the swarm's setting)."),
     Setting("", "--port", "INTEGER", "Container port of routes that do not name one (80)."),

@@ -13,6 +13,7 @@ from flota.cli.service.options import OWN_VALUES, VALUES
 from flota.cli.service.values import split_words
 from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.settings import SWITCHES, Setting
+from flota.specs.syntax.lost_after import parse_lost_after
 from flota.specs.syntax.units import duration_message, parse_cpus, parse_duration, parse_size
 from flota.specs.words import words_of
 from flota.stacks.encodings import decoded
@@ -83,6 +84,7 @@ _READERS: Mapping[str, Reader] = {
     "SIZE": parse_size,
 }
 _OWN_READERS: Mapping[str, Reader] = {
+    "lost_after": parse_lost_after,
     "memory_swap": _swap,
     "memory_swappiness": _swappiness,
     "sleep_after": lambda text: None if text in ("", "0") else _duration(text),

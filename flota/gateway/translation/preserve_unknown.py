@@ -14,6 +14,8 @@ def keep_swarm_unknown_to_docker(asked: ClusterSpec, given: Fields, stored: Clus
         asked.strategy = stored.strategy
     if not given.has("Rebalance"):
         asked.rebalance = stored.rebalance
+    if not given.has("LostAfter") and stored.HasField("lost_after"):
+        asked.lost_after.CopyFrom(stored.lost_after)
     if not given.has("Acme") and stored.HasField("acme"):
         asked.acme.CopyFrom(stored.acme)
     if not given.has("FloatingAddresses"):

@@ -191,6 +191,8 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
     for each in given.parts("RequiredSignatures"):
         spec.required_signatures.add(registry=each.text("Registry"), public_key=_data(each, "PublicKey"))
     spec.strategy = given.choice("Strategy", types.PlacementStrategy)
+    if given.has("LostAfter"):
+        from_json(given.part("LostAfter"), spec.lost_after)
     spec.rebalance = given.choice("Rebalance", types.RebalancePolicy)
     return spec
 

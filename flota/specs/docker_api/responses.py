@@ -353,6 +353,7 @@ def cluster(cluster: objects.Cluster) -> Json:
         | some(
             Strategy=word_of(types.PlacementStrategy, spec.strategy) if spec.strategy else None,
             Rebalance=word_of(types.RebalancePolicy, spec.rebalance) if spec.rebalance else None,
+            LostAfter=to_json(spec.lost_after) or None,
             EncryptNetworks=spec.encryption.encrypt_networks or None,
             DashboardPort=spec.dashboard.port or None,
             AllowedRegistries=list(spec.allowed_registries) or None,

@@ -7,7 +7,7 @@ from ipaddress import ip_interface
 from flota.specs import constraints
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.rules.images import check_registry
-from flota.specs.rules.names import check_annotations, check_duration
+from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
 from flota.specs.rules.routes import HOST, MOST_HOST
 from flota.specs.rules.task import check_log_driver, unknown_keys
 from flota.specs.words import check_word
@@ -31,6 +31,7 @@ def check_policies(spec: ClusterSpec) -> None:
     """Defaults for services. Raises SpecError."""
     check_word("strategy", "placement strategy", spec.strategy, PlacementStrategy)
     check_word("rebalance", "rebalance policy", spec.rebalance, RebalancePolicy)
+    check_lost_after(spec.lost_after)
 
 
 def check_cluster_spec(spec: ClusterSpec) -> None:

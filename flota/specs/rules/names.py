@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from google.protobuf.duration_pb2 import Duration
 
 from flota.specs.errors import SpecError, within
+from flota.v1.specs_pb2 import LostAfter
 from flota.v1.types_pb2 import Annotations
 
 _SERVICE = re.compile(r"[a-zA-Z0-9](?:[-_]*[a-zA-Z0-9]+)*")
@@ -88,6 +89,13 @@ def check_duration(path: str, field: str, duration: Duration) -> None:
         raise SpecError.of(path, field, f"{total:g}s", "a duration of zero or more is needed")
     if duration.seconds > _LONGEST:
         raise SpecError.of(path, field, f"{total:g}s", f"at most {_LONGEST} seconds are allowed")
+
+
+def check_lost_after(lost_after: LostAfter) -> None:
+    """A duration, never, or neither."""
+    check_duration("lost_after", "lost after", lost_after.duration)
+    if lost_after.never and lost_after.HasField("duration"):
+        raise SpecError.of("lost_after", "lost after", "never", "either a duration or never is needed, not both")
 
 
 def check_unique(path: str, field: str, values: Iterable[str]) -> None:

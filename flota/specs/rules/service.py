@@ -12,7 +12,13 @@ from typing import Any
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
-from flota.specs.rules.names import check_annotations, check_duration, check_service_name, check_unique
+from flota.specs.rules.names import (
+    check_annotations,
+    check_duration,
+    check_lost_after,
+    check_service_name,
+    check_unique,
+)
 from flota.specs.rules.routes import check_routes
 from flota.specs.rules.task import check_task
 from flota.specs.settings import SETTINGS
@@ -48,6 +54,7 @@ def check_service(spec: ServiceSpec) -> None:
     _check_sleep(spec)
     _check_dependencies(spec)
     _check_rebalance(spec)
+    check_lost_after(spec.lost_after)
 
 
 def _check_settings(spec: ServiceSpec) -> None:

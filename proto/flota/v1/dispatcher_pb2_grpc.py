@@ -207,6 +207,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_dispatcher__pb2.EndSessionRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_dispatcher__pb2.EndSessionResponse.FromString,
                 _registered_method=True)
+        self.AnnounceRestart = channel.unary_unary(
+                '/flota.v1.Dispatcher/AnnounceRestart',
+                request_serializer=flota_dot_v1_dot_dispatcher__pb2.AnnounceRestartRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_dispatcher__pb2.AnnounceRestartResponse.FromString,
+                _registered_method=True)
         self.Heartbeat = channel.unary_unary(
                 '/flota.v1.Dispatcher/Heartbeat',
                 request_serializer=flota_dot_v1_dot_dispatcher__pb2.HeartbeatRequest.SerializeToString,
@@ -277,7 +282,15 @@ class DispatcherServicer:
 
     def EndSession(self, request, context):
         """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
-        a worker that merely restarts, and leaves its containers running, does not call it.
+        a worker that merely restarts, and leaves its containers running, calls AnnounceRestart.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AnnounceRestart(self, request, context):
+        """The worker stops in order and its containers run on: they stay in service, and none is replaced, for five minutes.
+        Ends the session. Answers when the store has it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -363,6 +376,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.EndSession,
                     request_deserializer=flota_dot_v1_dot_dispatcher__pb2.EndSessionRequest.FromString,
                     response_serializer=flota_dot_v1_dot_dispatcher__pb2.EndSessionResponse.SerializeToString,
+            ),
+            'AnnounceRestart': grpc.unary_unary_rpc_method_handler(
+                    servicer.AnnounceRestart,
+                    request_deserializer=flota_dot_v1_dot_dispatcher__pb2.AnnounceRestartRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_dispatcher__pb2.AnnounceRestartResponse.SerializeToString,
             ),
             'Heartbeat': grpc.unary_unary_rpc_method_handler(
                     servicer.Heartbeat,
@@ -513,6 +531,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/EndSession',
             flota_dot_v1_dot_dispatcher__pb2.EndSessionRequest.SerializeToString,
             flota_dot_v1_dot_dispatcher__pb2.EndSessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AnnounceRestart(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/AnnounceRestart',
+            flota_dot_v1_dot_dispatcher__pb2.AnnounceRestartRequest.SerializeToString,
+            flota_dot_v1_dot_dispatcher__pb2.AnnounceRestartResponse.FromString,
             options,
             channel_credentials,
             insecure,

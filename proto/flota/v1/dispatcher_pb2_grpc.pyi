@@ -116,7 +116,11 @@ class DispatcherStub:
     """
     EndSession: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.EndSessionRequest, _dispatcher_pb2.EndSessionResponse]
     """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
-    a worker that merely restarts, and leaves its containers running, does not call it.
+    a worker that merely restarts, and leaves its containers running, calls AnnounceRestart.
+    """
+    AnnounceRestart: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.AnnounceRestartRequest, _dispatcher_pb2.AnnounceRestartResponse]
+    """The worker stops in order and its containers run on: they stay in service, and none is replaced, for five minutes.
+    Ends the session. Answers when the store has it.
     """
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.HeartbeatRequest, _dispatcher_pb2.HeartbeatResponse]
     UpdateTaskStatus: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.UpdateTaskStatusRequest, _dispatcher_pb2.UpdateTaskStatusResponse]
@@ -155,7 +159,11 @@ class DispatcherAsyncStub(DispatcherStub):
     """
     EndSession: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.EndSessionRequest, _dispatcher_pb2.EndSessionResponse]  # type: ignore[assignment]
     """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
-    a worker that merely restarts, and leaves its containers running, does not call it.
+    a worker that merely restarts, and leaves its containers running, calls AnnounceRestart.
+    """
+    AnnounceRestart: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.AnnounceRestartRequest, _dispatcher_pb2.AnnounceRestartResponse]  # type: ignore[assignment]
+    """The worker stops in order and its containers run on: they stay in service, and none is replaced, for five minutes.
+    Ends the session. Answers when the store has it.
     """
     Heartbeat: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.HeartbeatRequest, _dispatcher_pb2.HeartbeatResponse]  # type: ignore[assignment]
     UpdateTaskStatus: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.UpdateTaskStatusRequest, _dispatcher_pb2.UpdateTaskStatusResponse]  # type: ignore[assignment]
@@ -215,7 +223,17 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_dispatcher_pb2.EndSessionResponse, _abc.Awaitable[_dispatcher_pb2.EndSessionResponse]]:
         """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
-        a worker that merely restarts, and leaves its containers running, does not call it.
+        a worker that merely restarts, and leaves its containers running, calls AnnounceRestart.
+        """
+
+    @_abc_1.abstractmethod
+    def AnnounceRestart(
+        self,
+        request: _dispatcher_pb2.AnnounceRestartRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.AnnounceRestartResponse, _abc.Awaitable[_dispatcher_pb2.AnnounceRestartResponse]]:
+        """The worker stops in order and its containers run on: they stay in service, and none is replaced, for five minutes.
+        Ends the session. Answers when the store has it.
         """
 
     @_abc_1.abstractmethod

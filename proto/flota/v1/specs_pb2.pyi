@@ -386,6 +386,32 @@ class GlobalJob(_message.Message):
 Global___GlobalJob: _TypeAlias = GlobalJob  # noqa: Y015
 
 @_typing.final
+class LostAfter(_message.Message):
+    """LostAfter is how long a node has to be silent before a task of it gets a stand-in. At most one field is set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DURATION_FIELD_NUMBER: _builtins.int
+    NEVER_FIELD_NUMBER: _builtins.int
+    never: _builtins.bool
+    """Not before the node is drained or removed."""
+    @_builtins.property
+    def duration(self) -> _duration_pb2.Duration: ...
+    def __init__(
+        self,
+        *,
+        duration: _duration_pb2.Duration | None = ...,
+        never: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["duration", b"duration"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration", b"duration", "never", b"never"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LostAfter: _TypeAlias = LostAfter  # noqa: Y015
+
+@_typing.final
 class ServiceSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -404,6 +430,7 @@ class ServiceSpec(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     SLEEP_AFTER_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
+    LOST_AFTER_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
     """Unspecified = the cluster's."""
     stopped: _builtins.bool
@@ -438,6 +465,10 @@ class ServiceSpec(_message.Message):
     def sleep_after(self) -> _duration_pb2.Duration:
         """Without a request through its routes for so long its tasks stop; the next request waits until one runs. Unset = never."""
 
+    @_builtins.property
+    def lost_after(self) -> Global___LostAfter:
+        """Unset = the cluster's."""
+
     def __init__(
         self,
         *,
@@ -455,10 +486,11 @@ class ServiceSpec(_message.Message):
         routes: _abc.Iterable[_routes_pb2.HttpRoute] | None = ...,
         sleep_after: _duration_pb2.Duration | None = ...,
         balance: _types_pb2.Balance.ValueType = ...,
+        lost_after: Global___LostAfter | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "mode", b"mode", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "mode", b"mode", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015
@@ -803,6 +835,7 @@ class ClusterSpec(_message.Message):
     INTERNAL_DOMAINS_FIELD_NUMBER: _builtins.int
     FRONT_DOOR_CONSTRAINTS_FIELD_NUMBER: _builtins.int
     REQUIRED_SIGNATURES_FIELD_NUMBER: _builtins.int
+    LOST_AFTER_FIELD_NUMBER: _builtins.int
     strategy: _types_pb2.PlacementStrategy.ValueType
     """Of services that say nothing."""
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -845,6 +878,10 @@ class ClusterSpec(_message.Message):
 
     @_builtins.property
     def required_signatures(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequiredSignature]: ...
+    @_builtins.property
+    def lost_after(self) -> Global___LostAfter:
+        """Of services that say nothing. Unset = 15 s for jobs and single replicas, else as soon as the node is DOWN."""
+
     def __init__(
         self,
         *,
@@ -864,10 +901,11 @@ class ClusterSpec(_message.Message):
         internal_domains: _abc.Iterable[_builtins.str] | None = ...,
         front_door_constraints: _abc.Iterable[_builtins.str] | None = ...,
         required_signatures: _abc.Iterable[Global___RequiredSignature] | None = ...,
+        lost_after: Global___LostAfter | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "internal_domains", b"internal_domains", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "required_signatures", b"required_signatures", "strategy", b"strategy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "required_signatures", b"required_signatures", "strategy", b"strategy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -30,6 +30,11 @@ def is_wanted(task: Task) -> bool:
     return task.desired_state <= TaskState.TASK_STATE_RUNNING
 
 
+def is_set_aside(task: Task) -> bool:
+    """True when the task is unwanted only because its node fell silent: its worker is not told to stop it."""
+    return task.desired_state == TaskState.TASK_STATE_SHUTDOWN and task.HasField("set_aside")
+
+
 def may_advance(old: "TaskState.ValueType", new: "TaskState.ValueType") -> bool:
     """True when a report of `new` is news for a task observed in `old`."""
     return new > old

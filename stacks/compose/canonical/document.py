@@ -16,6 +16,7 @@ from flota.stacks.compose.canonical.leaves import (
     each_value,
     fields,
     flag,
+    lost_after,
     pairs,
     ratio,
     same,
@@ -88,6 +89,7 @@ _EXTENSION = fields(
         "sleep_after": duration,
         "update_deadline": duration,
         "rollback_deadline": duration,
+        "lost_after": lost_after,
     }
 )
 _PLAIN_READERS: dict[str, Reader] = {

@@ -13,11 +13,13 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from flota.specs.errors import BadValue
+from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.stacks.compose.notes import note, note_quotes
 from flota.stacks.compose.reading import NO_BREAK, WEB_SPACE
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
+from flota.v1.specs_pb2 import LostAfter
 
 Reader = Callable[[Any, Spot], Any]
 
@@ -89,6 +91,11 @@ def _parsed(value: Any, spot: Spot, parse: Callable[[str], Any]) -> Any:
 def duration(value: Any, spot: Spot) -> str:
     """A duration, as Go writes it."""
     return format_duration(_parsed(value, spot, lambda text: parse_duration(text, days=True)))
+
+
+def lost_after(value: Any, spot: Spot) -> str:
+    """A duration, never, or default."""
+    return _parsed(value, spot, lambda text: lost_after_text(parse_lost_after(text) or LostAfter()))
 
 
 def size(value: Any, spot: Spot) -> str:

@@ -182,20 +182,20 @@ def test_a_gap_is_noticed(messages: list[AssignmentsMessage]) -> None:
 
 def test_a_manager_that_failed_goes_to_the_end_of_the_line() -> None:
     managers = Managers(["a", "b", "c"], Random(1))
-    first = managers.pick()
+    first = managers.candidates()[0]
     managers.failed(first)
-    second = managers.pick()
+    second = managers.candidates()[0]
     managers.failed(second)
-    assert len({first, second, managers.pick()}) == 3
-    managers.failed(managers.pick())
-    assert managers.pick() == first
+    assert len({first, second, managers.candidates()[0]}) == 3
+    managers.failed(managers.candidates()[0])
+    assert managers.candidates()[0] == first
 
 
 def test_a_manager_that_is_gone_costs_half_a_second_while_there_are_others() -> None:
     managers = Managers(["a", "b"], Random(1))
     limits = []
     for _ in range(5):
-        address = managers.pick()
+        address = managers.candidates()[0]
         limits.append(managers.connecting)
         managers.failed(address)
     assert limits == [0.5, 0.5, 1.0, 1.0, 2.0]
@@ -210,15 +210,15 @@ def test_the_list_of_managers_is_the_clusters_and_the_one_that_works() -> None:
     managers.update([Peer(address="b"), Peer(address="c")])
     seen = set()
     for _ in range(3):
-        seen.add(managers.pick())
-        managers.failed(managers.pick())
+        seen.add(managers.candidates()[0])
+        managers.failed(managers.candidates()[0])
     assert seen == {"a", "b", "c"}
     managers.succeeded("b")
     managers.update([Peer(address="b")])
-    managers.failed(managers.pick())
-    assert managers.pick() == "b"
+    managers.failed(managers.candidates()[0])
+    assert managers.candidates()[0] == "b"
     managers.update([])
-    assert managers.pick() == "b"
+    assert managers.candidates()[0] == "b"
 
 
 def test_where_the_node_joined_has_its_turn_when_all_others_failed_and_is_never_forgotten() -> None:
@@ -227,14 +227,14 @@ def test_where_the_node_joined_has_its_turn_when_all_others_failed_and_is_never_
     managers.update([Peer(address="b")])
     seen = []
     for _ in range(6):
-        seen.append(managers.pick())
+        seen.append(managers.candidates()[0])
         managers.failed(seen[-1])
     # "a" worked last; what it told of and the name it was found under follow, again and again.
     assert set(seen[:2]) == {"a", "b"}
     assert seen[2] == "by.name"
     assert sorted(seen[3:]) == ["a", "b", "by.name"]
     managers.succeeded("b")
-    assert managers.pick() != "by.name"
+    assert managers.candidates()[0] != "by.name"
 
 
 def test_waits_grow_to_two_seconds_and_begin_anew_after_a_session() -> None:

@@ -1,6 +1,7 @@
 """A worker's session with a real dispatcher over mutual TLS: what it is told, and what it does when managers fail."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Any
 import grpc.aio
 import pytest
 
+from flota.manager.availability import is_restarting
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
@@ -32,7 +34,7 @@ from flota.v1.dispatcher_pb2_grpc import DispatcherServicer, add_DispatcherServi
 from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer, TaskState, TaskStatus
 from flota.worker.agent.description import Description
-from flota.worker.agent.link import Companion
+from flota.worker.agent.link import Companion, Link, first_connected
 from flota.worker.agent.managers import Managers, Patience
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.reporter import Reporter
@@ -240,6 +242,27 @@ async def test_leaving_is_said_and_final(swarm: Swarm) -> None:
             await one.running
         await swarm.until(lambda: swarm.state("w1") == DOWN)
         assert not one.membership.connected
+
+
+async def test_a_restart_is_announced_and_no_new_session_takes_it_back(swarm: Swarm) -> None:
+    async with member(swarm) as one:
+        await one.taken.until(lambda: one.taken.completes == 1)
+        await one.membership.announce_restart()
+        async with asyncio.timeout(PATIENCE):
+            await one.running
+        assert is_restarting(swarm.store.nodes.get("w1"))
+
+
+async def test_managers_that_answer_nothing_are_tried_beside_the_others(swarm: Swarm) -> None:
+    await swarm.node("w1")
+    identity, given_up = Identity(swarm._directory / "w1"), []
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        addresses = [f"127.0.0.1:{mute.getsockname()[1]}", swarm.address]
+        link = await first_connected(
+            addresses, lambda address: Link(identity, address, lambda channel: None), PATIENCE, given_up.append
+        )
+        await link.close()
+    assert (link.address, given_up) == (swarm.address, [])
 
 
 async def test_leaving_when_nobody_listens(swarm: Swarm) -> None:

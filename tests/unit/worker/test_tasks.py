@@ -1,6 +1,7 @@
 """All tasks of a node: what assignments make of them, and what a restart does."""
 
 import asyncio
+import signal
 from pathlib import Path
 
 from flota.v1.dispatcher_pb2 import AssignmentChange
@@ -165,3 +166,20 @@ async def test_an_image_is_held_as_long_as_its_task_may_run(tmp_path: Path) -> N
     await settle()
     assert node.held == {}
     assert second.reports == {"a": "COMPLETE"}
+
+
+@virtual
+async def test_a_successor_starts_only_after_its_predecessor_has_ended(tmp_path: Path) -> None:
+    worker = Worker(tmp_path, Node(obeys={signal.SIGTERM: 8}))
+    worker.tasks.apply(update(named("old")), complete=True)
+    await settle()
+    old, new, other_slot = named("old", RUNNING), named("new"), named("other")
+    old.desired_state, new.replaces = TaskState.TASK_STATE_SHUTDOWN, "old"
+    other_slot.slot, other_slot.replaces = 1, "gone"
+    worker.tasks.apply(update(new, other_slot, old), complete=True)
+    await settle()
+    assert worker.reports == {"old": "RUNNING", "new": "STARTING", "other": "RUNNING"}
+    assert worker.tasks.status("new").message == "waiting for task old to end on this node"
+    assert worker.tasks.running == 2
+    await settle()
+    assert worker.reports == {"old": "SHUTDOWN", "new": "RUNNING", "other": "RUNNING"}

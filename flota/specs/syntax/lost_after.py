@@ -1,0 +1,24 @@
+"""`--lost-after` and `x-flota.lost_after`: a duration, or never."""
+
+from flota.specs.errors import BadValue
+from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
+from flota.v1.specs_pb2 import LostAfter
+
+
+def parse_lost_after(text: str) -> LostAfter | None:
+    """None for "default" and for an empty text. Raises BadValue."""
+    if text in ("", "default"):
+        return None
+    if text == "never":
+        return LostAfter(never=True)
+    try:
+        return LostAfter(duration=duration_message(parse_duration(text, days=True)))
+    except BadValue:
+        raise BadValue(text, "a duration such as 30s or 5m is needed, or never, or default") from None
+
+
+def lost_after_text(lost_after: LostAfter) -> str:
+    """The text that `parse_lost_after` reads."""
+    if lost_after.never:
+        return "never"
+    return format_duration(nanoseconds_of(lost_after.duration)) if lost_after.HasField("duration") else "default"

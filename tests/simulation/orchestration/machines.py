@@ -1,0 +1,291 @@
+"""Machines whose containers run on when nothing is heard of them: the real worker's tasks and reporter over a pretended
+kernel, connected to the real dispatcher by a link that can be cut in either direction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from flota.manager.dispatcher.term import Term
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import FailedPrecondition, FlotaError
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.dispatcher_pb2 import AssignmentChange, SessionRequest
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import TaskState
+from flota.worker.agent.assignments import Assembly
+from flota.worker.agent.reporter import Reporter
+from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
+from flota.worker.tasks.journal import Journal
+from flota.worker.tasks.tasks import Tasks
+from tests.unit.worker.node import FakeImage, Node
+
+if TYPE_CHECKING:
+    from tests.simulation.orchestration.weather import Weather
+
+# Seconds that a worker waits for an answer, and at most between two attempts to open a session.
+_PATIENCE, _RETRY = 1.0, 2.0
+
+
+@dataclass
+class Program:
+    """One run of a task's program, as an observer on its machine sees it."""
+
+    task: Task
+    machine: Machine
+    started: float
+    ended: float | None = None
+    succeeded: bool = False
+
+
+class _Journal(Journal):
+    """In memory."""
+
+    def open(self):
+        return dict(self._tasks)
+
+    def _append(self, *records):
+        for record in records:
+            self._take(record)
+
+
+class Kernel(Node):
+    """The containers of one machine. Calls wait while its worker is stalled."""
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__()
+        self._machine, self._world = machine, machine.world
+        self._tasks: dict[str, Task] = {}
+        self.programs: dict[str, Program] = {}
+
+    async def _do(self, call, note=""):
+        await asyncio.sleep(self._world.rng.uniform(0.005, 0.1))
+        await self._machine.until(lambda: not self._machine.stalled)
+
+    async def provide(self, reference, credentials=None):
+        await asyncio.sleep(self._world.rng.uniform(*self._machine.pull))
+        return FakeImage(reference, self.image)
+
+    async def create(self, container):
+        await self._do("create")
+        self._tasks[container.id] = container.task
+        self.take(container.id)
+
+    async def launch(self, container_id):
+        task = self._tasks[container_id]
+        program = self.programs[container_id] = Program(task, self._machine, self._world.clock.now())
+        self._world.promises.started(program)
+        if (seconds := self._world.duration_of(task)) is not None:
+            asyncio.get_running_loop().call_later(seconds, self._finish, container_id)
+        return Running(4711, container_id)
+
+    async def signal(self, container_id, number):
+        program = self.programs.get(container_id)
+        if program is not None and number == signal.SIGTERM:
+            self._world.promises.stopped(program)
+            delay = self._world.rng.uniform(*self._world.faults.stop)
+            asyncio.get_running_loop().call_later(delay, self.end, container_id, 0)
+        else:
+            self.end(container_id, 137)
+
+    def _finish(self, container_id):
+        if container_id in self.programs:
+            job = self.programs[container_id].task.HasField("job_iteration")
+            self.programs[container_id].succeeded = job
+            self.end(container_id, 0 if job else 1)
+
+    def end(self, container_id, code):
+        if (program := self.programs.pop(container_id, None)) is not None:
+            program.ended = self._world.clock.now()
+        super().end(container_id, code)
+
+    def found(self) -> dict[str, ContainerState]:
+        """What a worker that starts finds."""
+        states = {}
+        for id, exit in self.exits.items():
+            if exit.done():
+                states[id] = ContainerState(Phase.ENDED, exit=Exit(exit.result().code))
+            else:
+                states[id] = ContainerState(Phase.RUNNING if id in self.programs else Phase.CREATED, pid=4711)
+        return states
+
+
+class Machine:
+    """A node. `sends` and `receives` are the two directions of its link to the managers."""
+
+    def __init__(self, world: Weather, node_id: str) -> None:
+        self.world, self.id = world, node_id
+        self.sends = self.receives = True
+        self.stalled = False
+        # Seconds that an image takes.
+        self.pull = (0.01, 0.3)
+        self.kernel = Kernel(self)
+        # The tasks that its balancers lead to.
+        self.balanced: set[str] = set()
+        self.connected = False
+        # When a leader heard of it last; the gaps so far, as (end, seconds); when its daemon said that it stops.
+        self.heard_at = world.clock.now()
+        self.gaps: list[tuple[float, float]] = []
+        self.announced_at = -math.inf
+        self._journal = _Journal(Path())
+        self._changed = asyncio.Event()
+        self._daemon: asyncio.Task[None] | None = None
+        self._session: tuple[Term, str] | None = None
+
+    @property
+    def silence(self) -> float:
+        """Seconds since a leader heard of it."""
+        return self.world.clock.now() - self.heard_at
+
+    @property
+    def has_daemon(self) -> bool:
+        return self._daemon is not None
+
+    def longest_silence(self, since: float) -> float:
+        return max([self.silence, *(seconds for end, seconds in self.gaps if end >= since)])
+
+    # What happens to it.
+
+    def set(self, *, sends: bool = True, receives: bool = True, stalled: bool = False) -> None:
+        """Without arguments: all is well again."""
+        self.sends, self.receives, self.stalled = sends, receives, stalled
+        self._changed.set()
+
+    def cut(self) -> None:
+        self.set(sends=False, receives=False)
+
+    def start(self) -> None:
+        """Its daemon starts, and adopts the containers that are there."""
+        if self._daemon is None:
+            self._daemon = self.world.spawn(self._run())
+
+    async def stop(self, *, in_order: bool) -> None:
+        """Its daemon ends; the containers run on."""
+        if in_order and self._session is not None and self.sends and self.receives and not self.stalled:
+            term, session_id = self._session
+            with suppress(FlotaError, TimeoutError):
+                async with asyncio.timeout(_PATIENCE):
+                    await term.announce_restart(self.id, session_id)
+                    self.announced_at = self.world.clock.now()
+        daemon, self._daemon = self._daemon, None
+        if daemon is not None:
+            daemon.cancel()
+            await asyncio.wait([daemon])
+
+    async def lose_power(self) -> None:
+        self.cut()
+        await self.stop(in_order=False)
+        for id in list(self.kernel.programs):
+            self.kernel.end(id, 137)
+        for program in self.world.promises.programs:
+            known = self._journal.open().get(program.task.id)
+            if program.machine is self and known is not None and known.status.state <= TaskState.TASK_STATE_RUNNING:
+                # Nobody can know how it ended.
+                program.succeeded = False
+        self.kernel = Kernel(self)
+
+    def boot(self) -> None:
+        self.set()
+        self.start()
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._changed.clear()
+            await self._changed.wait()
+
+    # Its worker.
+
+    async def _run(self) -> None:
+        self._reporter, self._resume = Reporter(), ""
+        self._tasks = Tasks(self.kernel.parts(), self._journal, self._reporter.put)
+        self._tasks.start(self._journal.open(), self.kernel.found())
+        try:
+            wait = 0.1
+            while True:
+                term = self.world.term
+                if term is not None and self.sends and self.receives and not self.stalled:
+                    try:
+                        await self._keep_session(term)
+                    except* FailedPrecondition:
+                        self._resume = self._resume if not self.receives else ""
+                    except* (FlotaError, TimeoutError):
+                        pass
+                    wait = 0.1
+                await asyncio.sleep(wait * self.world.rng.uniform(0.5, 1.0))
+                wait = min(_RETRY, wait * 1.5)
+        finally:
+            await self._tasks.stop()
+
+    async def _keep_session(self, term: Term) -> None:
+        session = term.open_session(Caller(Kind.CALLER_WORKER, self.id), SessionRequest(session_id=self._resume))
+        self._hear()
+        try:
+            messages = term.session_messages(session)
+            async with asyncio.timeout(5.0):
+                await anext(messages)
+                await self._receive()
+            self._session, self._resume = (term, session.id), session.id
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._heartbeats(term, session.id))
+                group.create_task(self._assignments(term, session.id))
+                group.create_task(self._reporter.run(lambda updates: self._report(term, session.id, updates)))
+                async for _ in messages:
+                    await self._receive()
+        finally:
+            self._session, self.connected = None, False
+            if self.sends:
+                term.close_session(session)
+
+    async def _send(self) -> None:
+        await self.until(lambda: self.sends and not self.stalled)
+
+    async def _receive(self) -> None:
+        await self.until(lambda: self.receives and not self.stalled)
+
+    def _hear(self) -> None:
+        now = self.world.clock.now()
+        if self.silence > 2.0:
+            self.gaps.append((now, self.silence))
+        self.heard_at = now
+
+    async def _heartbeats(self, term: Term, session_id: str) -> None:
+        while True:
+            await self.until(lambda: not self.stalled)
+            async with asyncio.timeout(_PATIENCE):
+                await self._send()
+                period = term.heartbeat(self.id, session_id)
+                self._hear()
+                await self._receive()
+            await asyncio.sleep(period * 0.9)
+
+    async def _assignments(self, term: Term, session_id: str) -> None:
+        assembly = Assembly()
+        async for message in term.assignment_messages(self.id, session_id):
+            await self._receive()
+            if (assigned := assembly.take(message)) is not None:
+                self._balance(assigned)
+                self._tasks.apply(assigned.changes, assigned.complete)
+                self.connected = True
+            if message.confirm and self.sends:
+                term.confirm_assignments(self.id, session_id, message.results_in)
+
+    def _balance(self, assigned) -> None:
+        if assigned.complete:
+            self.balanced.clear()
+        for change in assigned.changes:
+            if change.WhichOneof("item") == "peer":
+                ready = change.peer.ready and change.action == AssignmentChange.ACTION_UPDATE
+                (self.balanced.add if ready else self.balanced.discard)(change.peer.task_id)
+
+    async def _report(self, term: Term, session_id: str, updates) -> None:
+        async with asyncio.timeout(10.0):
+            await self._send()
+            await term.update_status(self.id, session_id, updates)
+            await self._receive()

@@ -1,0 +1,169 @@
+"""What users are promised about silent nodes (docs/failures.md), judged by what the machines do.
+
+1. A healthy program is stopped only because a user asked for it, or because another one serves in its place.
+2. On one machine a successor starts only after its predecessor has ended.
+3. Elsewhere it starts beside it only after the service's `lost-after` of silence; a job that is known to have
+   succeeded does not start again.
+4. Nothing is replaced for minutes while a daemon is away that said so.
+5. Traffic avoids a silent node within seconds, but not one whose daemon said that it stops.
+
+To add one: a method `check_…` is called after every transaction, `watch_…` twice a second; `started` and `stopped`
+see every program. The rules about resources and addresses are those of rules.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from flota.specs.service_tasks import is_job, place_of
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateConfig
+from tests.simulation.orchestration.rules import BrokenRule
+
+if TYPE_CHECKING:
+    from tests.simulation.orchestration.machines import Machine, Program
+    from tests.simulation.orchestration.weather import Weather
+
+_RUNNING, _COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
+# Seconds: three heartbeats with their jitter, and the way to the other nodes.
+_AVOIDED_WITHIN = 4.0
+# A leader that is new, or was cut off itself, gives nodes so long before traffic avoids them.
+_GRACE = 7.0
+_ANNOUNCED_FOR = 240.0
+
+
+class Promises:
+    """Raises BrokenRule from `check` and `watch`."""
+
+    def __init__(self, world: Weather) -> None:
+        self._world = world
+        self.programs: list[Program] = []
+        self._in_slot: defaultdict[tuple, list[Program]] = defaultdict(list)
+        # Tasks that may be stopped, and when each node was last seen drained.
+        self._dispensable: set[str] = set()
+        self._drained_at: dict[str, float] = {}
+        self._broken: list[str] = []
+        self._checks = [getattr(self, name) for name in dir(self) if name.startswith("check_")]
+        self._watches = [getattr(self, name) for name in dir(self) if name.startswith("watch_")]
+
+    def check(self) -> None:
+        for check in self._checks:
+            check()
+
+    async def watch(self) -> None:
+        while True:
+            await asyncio.sleep(0.5)
+            for watch in self._watches:
+                watch()
+            if self._broken:
+                raise BrokenRule(f"{self._broken[0]}\n{self._world.picture()}")
+
+    def _break(self, what: str, task: Task) -> None:
+        """Noted and raised later: a worker would take the error for a fault of its container."""
+        name = f"{task.service_annotations.name}.{task.slot} {task.id[:5]}"
+        self._broken.append(f"{what}: {name} at {self._world.clock.now() % 10_000:.2f}")
+
+    # Programs.
+
+    def started(self, program: Program) -> None:
+        task = program.task
+        service = self._world.store.services.get(task.service_id)
+        others = self._in_slot[task.service_id, place_of(task), task.job_iteration.index]
+        for other in others if service is not None else ():
+            if other.ended is None or other.succeeded:
+                self._check_beside(service, program, other)
+        others.append(program)
+        self.programs.append(program)
+
+    def _check_beside(self, service: Service, new: Program, old: Program) -> None:
+        if UpdateConfig.ORDER_START_FIRST in (service.spec.update.order, service.spec.rollback.order) or new.task.moves:
+            return
+        if old.machine is new.machine:
+            what = "a job that succeeded runs again" if old.succeeded else "two programs of a slot on one machine"
+            self._break(what, new.task)
+        elif self._was_drained(old):
+            return
+        elif old.machine.longest_silence(old.started) < lost_after(service) - 0.5:
+            self._break("a stand-in starts before lost-after", new.task)
+        elif _is_announced(old.machine) and old.machine.longest_silence(old.started) <= old.machine.silence:
+            self._break("a task is replaced while its daemon restarts", new.task)
+
+    def stopped(self, program: Program) -> None:
+        if program.task.id not in self._dispensable and not self._was_drained(program):
+            self._break("a healthy program is stopped, and nothing serves in its place", program.task)
+
+    def _was_drained(self, program: Program) -> bool:
+        return self._drained_at.get(program.machine.id, -math.inf) >= program.task.meta.created_at.seconds
+
+    # After every transaction.
+
+    def check_what_may_be_stopped(self) -> None:
+        store = self._world.store
+        for node in store.nodes:
+            if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+                self._drained_at[node.id] = self._world.clock.now()
+        for task in store.tasks:
+            if task.desired_state <= _COMPLETE:
+                self._dispensable.discard(task.id)
+            elif task.status.state <= _RUNNING and self._is_dispensable(task):
+                self._dispensable.add(task.id)
+
+    def _is_dispensable(self, task: Task) -> bool:
+        service = self._world.store.services.get(task.service_id)
+        if service is None or service.spec_version != task.spec_version or service.HasField("update_status"):
+            return True
+        return any(
+            other.status.state == _COMPLETE or (other.status.state == _RUNNING and other.desired_state <= _COMPLETE)
+            for other in self._world.store.tasks.by("slot", (task.service_id, place_of(task)))
+        )
+
+    def check_resources(self) -> None:
+        rules = self._world.rules
+        for node in self._world.store.nodes:
+            tasks = self._world.store.tasks.by("node", node.id)
+            tasks = [task for task in tasks if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING]
+            rules._check_reservations(node, tasks)
+            rules._check_most(node, tasks)
+        rules._check_addresses()
+
+    # Twice a second.
+
+    def watch_traffic(self) -> None:
+        world = self._world
+        now = world.clock.now()
+        if world.leader_since is None or now - world.leader_since < _GRACE:
+            return
+        informed = [one for one in world.machines if one.connected and one.receives and one.silence < 1.2]
+        informed = [one for one in informed if not one.stalled and one.longest_silence(now - 1.5) < 2.0]
+        recovers = any(end > now - _GRACE for one in world.machines for end, _ in one.gaps[-1:])
+        for machine in world.machines:
+            if machine.silence <= _AVOIDED_WITHIN:
+                continue
+            for task in world.store.tasks.by("node", machine.id):
+                if not _is_announced(machine):
+                    silent = machine.announced_at < machine.heard_at and not recovers
+                    if silent and any(task.id in one.balanced for one in informed):
+                        self._break("traffic goes to a silent node", task)
+                elif _serves(task) and any(task.id not in one.balanced for one in informed):
+                    self._break("traffic avoids a node whose daemon restarts", task)
+
+
+def lost_after(service: Service) -> float:
+    """Seconds, as the manual says."""
+    if service.spec.lost_after.never:
+        return math.inf
+    if service.spec.lost_after.HasField("duration"):
+        return service.spec.lost_after.duration.ToNanoseconds() / 1e9
+    versions = [spec for spec in (service.spec, service.previous_spec) if spec.ByteSize()]
+    return 15.0 if is_job(service) or all(spec.replicated.replicas == 1 for spec in versions) else 3.0
+
+
+def _is_announced(machine: Machine) -> bool:
+    return machine.announced_at >= machine.heard_at and machine.silence < _ANNOUNCED_FOR
+
+
+def _serves(task: Task) -> bool:
+    return task.status.state == task.desired_state == _RUNNING and bool(task.networks) and not task.on_trial

@@ -1,0 +1,238 @@
+"""Silence is not death: one story for each row of docs/failures.md. The promises of promises.py hold in all of them."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import wraps
+from inspect import Signature, signature
+
+import pytest
+
+from flota.manager.control.statuses import status_of
+from flota.manager.control.tasks import shown_with_node
+from flota.v1.objects_pb2 import Cluster
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState
+from tests.simulation.orchestration.machines import Machine
+from tests.simulation.orchestration.weather import Weather
+from tests.simulation.virtual_time import run
+
+
+def story(nodes: int) -> Callable:
+    """The test gets a world with so many machines as its first argument."""
+
+    def decorate(test: Callable[..., Coroutine]) -> Callable:
+        @wraps(test)
+        def in_a_world(**arguments) -> None:
+            async def main() -> None:
+                async with Weather(1).alive(nodes) as world:
+                    await test(world, **arguments)
+                    await asyncio.sleep(0.5)
+
+            run(main())
+
+        in_a_world.__signature__ = Signature(list(signature(test).parameters.values())[1:])
+        return in_a_world
+
+    return decorate
+
+
+async def away(seconds: float, *machines: Machine) -> None:
+    """They are cut off for so long; returns when they have had time to come back."""
+    for machine in machines:
+        machine.cut()
+    await asyncio.sleep(seconds)
+    for machine in machines:
+        machine.set()
+    await asyncio.sleep(6)
+
+
+def another(world: Weather, machine: Machine) -> Machine:
+    return next(one for one in world.machines if one is not machine)
+
+
+async def seconds_to_stand_in(world: Weather, service_id: str, within: float = 200) -> float:
+    began, runs = world.clock.now(), len(world.runs(service_id))
+    await world.until(lambda: len(world.runs(service_id)) > runs, within)
+    return world.runs(service_id)[runs].started - began
+
+
+@story(3)
+async def test_traffic_avoids_a_silent_node_before_anything_is_replaced(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("single"))
+    [program] = world.programs(service_id)
+    other, task_id = another(world, program.machine), program.task.id
+    assert task_id in other.balanced
+    program.machine.cut()
+    await asyncio.sleep(3.4)
+    assert task_id not in other.balanced
+    store = world.store
+    assert status_of(store.services.get(service_id), world.tasks(service_id), store.nodes.get).running_tasks == 0
+    assert "is silent: the task counts as lost from" in shown_with_node(store.tasks.get(task_id), store).status.error
+    await away(7, program.machine)
+    assert task_id in other.balanced
+    assert world.runs(service_id) == world.programs(service_id) == [program]
+    assert not shown_with_node(store.tasks.get(task_id), store).status.error
+
+
+@pytest.mark.parametrize(
+    ("replicas", "own", "swarms", "expected"),
+    [(3, None, None, 3), (1, None, None, 15), (3, 40, None, 40), (1, None, 8, 8), (1, 20, 8, 20)],
+)
+@story(3)
+async def test_a_stand_in_starts_after_lost_after(world: Weather, replicas, own, swarms, expected) -> None:
+    spec = world.spec("app", replicas)
+    if own:
+        spec.lost_after.duration.seconds = own
+    if swarms:
+        cluster = Cluster()
+        cluster.CopyFrom(world.store.cluster)
+        cluster.spec.lost_after.duration.seconds = swarms
+        await world.store.update(lambda tx: tx.update(cluster))
+    service_id = await world.deploy(spec)
+    await world.programs(service_id)[0].machine.lose_power()
+    assert await seconds_to_stand_in(world, service_id) == pytest.approx(expected, abs=1.2)
+
+
+@story(2)
+async def test_never_holds_through_an_update_until_the_node_is_drained(world: Weather) -> None:
+    spec = world.spec("db")
+    spec.lost_after.never = True
+    service_id = await world.deploy(spec)
+    [program] = world.programs(service_id)
+    program.machine.cut()
+    await asyncio.sleep(60)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(200)
+    assert world.runs(service_id) == [program]
+    await world.set_availability(program.machine.id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
+    assert await seconds_to_stand_in(world, service_id) < 2
+
+
+@story(3)
+async def test_what_nothing_has_replaced_runs_on(world: Weather) -> None:
+    machine = world.machines[0]
+    full, once = world.spec("full", 3), world.spec("once", on=machine)
+    full.task.placement.max_replicas = 1
+    once.task.restart.condition = RestartPolicy.CONDITION_NONE
+    specs = (world.spec("agent", None), world.spec("pinned", on=machine, volume=True), full, once)
+    services = [await world.deploy(spec) for spec in specs]
+    before = list(world.promises.programs)
+    await away(100, machine)
+    assert world.promises.programs == before
+    assert all(program.ended is None for program in before)
+    assert {task.id for id in services for task in world.up(id)} == {program.task.id for program in before}
+    assert machine.balanced == {program.task.id for program in before}
+
+
+@story(2)
+async def test_a_job_that_succeeded_meanwhile_is_complete(world: Weather) -> None:
+    service_id = await world.deploy(world.job("job", on=world.machines[0]))
+    await away(40, world.machines[0])
+    assert len(world.runs(service_id)) == 1
+    assert [task.status.state for task in world.tasks(service_id)] == [TaskState.TASK_STATE_COMPLETE]
+
+
+@story(3)
+async def test_when_both_run_the_service_keeps_its_spread(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("web", 3))
+    before = world.programs(service_id)
+    await away(20, world.machines[0])
+    assert len(world.runs(service_id)) == 4
+    assert world.programs(service_id) == before
+
+
+@pytest.mark.parametrize("volume", [False, True])
+@story(2)
+async def test_of_a_single_replica_the_one_with_the_data_stays_else_the_stand_in(world: Weather, volume) -> None:
+    service_id = await world.deploy(world.spec("single", volume=volume))
+    await away(30, world.programs(service_id)[0].machine)
+    original, stand_in = world.runs(service_id)
+    assert world.programs(service_id) == [original if volume else stand_in]
+
+
+@story(3)
+async def test_a_stand_in_is_not_stopped_for_a_task_that_went_with_its_machine(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("web", 3))
+    await world.machines[0].lose_power()
+    await asyncio.sleep(20)
+    serving = world.programs(service_id)
+    world.machines[0].boot()
+    await asyncio.sleep(10)
+    assert len(serving) == 3
+    assert world.programs(service_id) == serving
+
+
+@story(2)
+async def test_a_service_that_was_stopped_meanwhile_stops_on_the_node_that_returns(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("agent", None))
+    world.machines[0].cut()
+    await asyncio.sleep(10)
+    await world.update(service_id, lambda spec: setattr(spec, "stopped", True))
+    await away(1, world.machines[0])
+    assert not world.programs(service_id)
+
+
+@story(4)
+async def test_a_leader_that_was_alone_ends_nothing_and_withdraws_nothing(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("web", 8))
+    before = world.programs(service_id)
+    for machine in world.machines:
+        machine.cut()
+    await asyncio.sleep(40)
+    for machine in world.machines:
+        machine.set()
+    for _ in range(500):
+        await asyncio.sleep(0.02)
+        assert all(len(machine.balanced) == 8 for machine in world.machines)
+    assert world.runs(service_id) == world.programs(service_id) == before
+
+
+@story(4)
+async def test_when_most_nodes_die_at_once_stand_ins_come_after_a_minute_and_slowly(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("web", 4))
+    for machine in world.machines[1:]:
+        await machine.lose_power()
+    await asyncio.sleep(3.5)
+    assert len(world.machines[0].balanced) == 1
+    waits = [await seconds_to_stand_in(world, service_id) for _ in range(3)]
+    assert waits == pytest.approx([60, 10, 10], abs=1.5)
+
+
+@story(3)
+async def test_a_new_leader_waits_for_a_worker_that_is_slow_to_find_it(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("web", 3))
+    world.stop_leader()
+    world.machines[0].cut()
+    await asyncio.sleep(40)
+    world.start_leader()
+    assert await seconds_to_stand_in(world, service_id) == pytest.approx(30, abs=1)
+
+
+@story(3)
+async def test_a_daemon_that_stops_in_order_is_waited_for_also_by_the_next_leader(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("web", 3))
+    machine, other, _ = world.machines
+    await machine.stop(in_order=True)
+    await asyncio.sleep(100)
+    world.stop_leader()
+    world.start_leader()
+    await asyncio.sleep(100)
+    assert len(other.balanced) == len(world.runs(service_id)) == 3
+    assert world.store.nodes.get(machine.id).status.state == NodeState.NODE_STATE_DISCONNECTED
+    assert await seconds_to_stand_in(world, service_id) == pytest.approx(100, abs=1.5)
+
+
+@story(2)
+async def test_a_node_that_was_lost_again_and_again_gets_no_healthy_tasks_for_a_while(world: Weather) -> None:
+    spec = world.spec("web", 2)
+    spec.rebalance = RebalancePolicy.REBALANCE_POLICY_ON_JOIN
+    service_id = await world.deploy(spec)
+    flapping = world.machines[0]
+    await away(10, flapping)
+    assert len(flapping.kernel.programs) == 1
+    await away(10, flapping)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    for _ in range(28):
+        assert not flapping.kernel.programs
+        await asyncio.sleep(10)
+    await asyncio.sleep(40)
+    assert len(flapping.kernel.programs) == 1

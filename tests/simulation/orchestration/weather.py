@@ -1,0 +1,120 @@
+"""A world with weather: the real dispatcher decides which nodes are silent, and machines (machines.py) are cut off,
+stall, restart and lose power while their containers run on. What users are promised is checked throughout
+(promises.py).
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
+from contextvars import copy_context
+from random import Random
+
+from flota.manager.dispatcher.term import Term
+from flota.rpc.errors import Unavailable
+from flota.v1.ids import new_id
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount, NodeState
+from tests.simulation.orchestration.ledger import BY_LEADER, Ledger
+from tests.simulation.orchestration.machines import Machine, Program
+from tests.simulation.orchestration.promises import Promises
+from tests.simulation.orchestration.world import World
+
+# Seconds that the task of a job takes.
+JOB_SECONDS = 8.0
+
+
+class Weather(World):
+    """`machines` take the place of the agents."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.machines: list[Machine] = []
+        self.term: Term | None = None
+        self.promises = Promises(self)
+        self.ledger = Ledger(self.store, Random(self.seed + 1), self.promises.check)
+
+    @asynccontextmanager
+    async def alive(self, nodes: int = 3, cpus: int = 64, memory: int = 1 << 40) -> AsyncIterator["Weather"]:
+        async with super().alive(nodes, cpus, memory):
+            self.spawn(self.promises.watch())
+            await asyncio.sleep(1)
+            yield self
+
+    def spawn(self, work: Coroutine) -> asyncio.Task:
+        """Runs until the world ends, at most."""
+        self._agent_tasks.append(self._group.create_task(work))
+        return self._agent_tasks[-1]
+
+    async def add_node(self, labels: dict[str, str] | None = None, cpus: int = 64, memory: int = 1 << 40) -> str:
+        number = len(self.machines) + 1
+        node = Node(id=new_id(self.rng))
+        node.spec.annotations.labels.update(labels or {})
+        node.status.state, node.status.address = NodeState.NODE_STATE_UNKNOWN, f"192.0.2.{number}"
+        node.description.hostname = f"node{number}"
+        node.description.platform.os, node.description.platform.architecture = "linux", "x86_64"
+        node.description.resources.nano_cpus, node.description.resources.memory_bytes = cpus * 10**9, memory
+        await self.store.update(lambda tx: tx.create(node))
+        self.machines.append(Machine(self, node.id))
+        self.machines[-1].start()
+        return node.id
+
+    def start_leader(self) -> None:
+        super().start_leader()
+        self.term = Term(self.store, self.clock, self.rng, list, bytes, "")
+        context = copy_context()
+        context.run(BY_LEADER.set, True)
+        self._loops.append(self._group.create_task(self.term.run(), context=context))
+
+    def stop_leader(self) -> None:
+        super().stop_leader()
+        term, self.term = self.term, None
+        if term is not None:
+            term.end(Unavailable("this manager does not lead any longer"))
+
+    def stall_leader(self, seconds: float) -> None:
+        """Its timers are late by so long, and it has heard nothing meanwhile."""
+        asyncio.get_running_loop().jump(seconds)
+        if self.leader_since is not None:
+            self.leader_since = self.clock.now()
+
+    def duration_of(self, task: Task) -> float | None:
+        """Seconds until the program ends by itself."""
+        return JOB_SECONDS if task.HasField("job_iteration") else self.crashing(task)
+
+    # For stories.
+
+    def spec(self, name: str, replicas: int | None = 1, *, on: Machine | None = None, volume: bool = False):
+        """A service with a published port; global if `replicas` is None."""
+        spec = ServiceSpec()
+        spec.annotations.name, spec.task.container.image = name, "app:1"
+        spec.endpoint.ports.add(target_port=80)
+        if replicas is None:
+            getattr(spec, "global").SetInParent()
+        else:
+            spec.replicated.replicas = replicas
+        if on is not None:
+            spec.task.placement.constraints.append(f"node.id=={on.id}")
+        if volume:
+            spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, source=name, target="/data")
+        return spec
+
+    def job(self, name: str, completions: int = 1, *, on: Machine | None = None) -> ServiceSpec:
+        spec = self.spec(name, on=on)
+        spec.ClearField("endpoint")
+        spec.replicated_job.total_completions = completions
+        return spec
+
+    async def deploy(self, spec: ServiceSpec) -> str:
+        """Create a service, and give it time to start."""
+        service_id = await self.create(spec)
+        await asyncio.sleep(3)
+        return service_id
+
+    def programs(self, service_id: str) -> list[Program]:
+        """Those that run now."""
+        return [program for program in self.runs(service_id) if program.ended is None]
+
+    def runs(self, service_id: str) -> list[Program]:
+        """All that were ever started."""
+        return [program for program in self.promises.programs if program.task.service_id == service_id]
