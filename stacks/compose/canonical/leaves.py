@@ -95,7 +95,7 @@ def duration(value: Any, spot: Spot) -> str:
 
 def lost_after(value: Any, spot: Spot) -> str:
     """A duration, never, or default."""
-    return _parsed(value, spot, lambda text: lost_after_text(parse_lost_after(text) or LostAfter()))
+    return lost_after_text(_parsed(value, spot, parse_lost_after) or LostAfter())
 
 
 def size(value: Any, spot: Spot) -> str:
