@@ -136,7 +136,7 @@ def _node(node: Node, old: StoreObject | None) -> dict[str, str] | None:
             },
         )
     )
-    if "state.new" in changes and node.status.message:
+    if "state.new" in changes and (node.status.HasField("silent_since") or node.status.HasField("back_by")):
         changes["reason"] = node.status.message
     return made | changes if changes or old.spec != node.spec else None
 

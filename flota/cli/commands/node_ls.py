@@ -26,7 +26,7 @@ _COLUMNS = (
 )
 # Shown when the swarm has any.
 _FLOATING = Column("FloatingAddresses", "FLOATING ADDRESSES")
-_MORE = {"Self": "", "TLSStatus": "TLS STATUS", "Address": "ADDRESS", "Labels": "LABELS", "Message": "MESSAGE"}
+_MORE = {"Self": "", "TLSStatus": "TLS STATUS", "Address": "ADDRESS", "Labels": "LABELS"}
 
 
 @click.command(
@@ -94,7 +94,6 @@ def _row(node: Node, own_id: str, cluster: Cluster) -> dict[str, Any]:
         "Self": node.id == own_id,
         "Hostname": node.description.hostname,
         "Status": capital(word(NodeState.Name(node.status.state), "NODE_STATE_")),
-        "Message": node.status.message,
         "Availability": capital(availability(node.spec.availability)),
         "ManagerStatus": capital(standing) if node.HasField("manager_status") else "",
         "EngineVersion": node.description.engine.version,
