@@ -21,6 +21,7 @@ from flota.manager.orchestrator.slots import (
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState
 
 
@@ -74,7 +75,13 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
             current.append(task)
         else:
             decision.groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)
-    return by_slot(service, current, per_node)
+    slots = by_slot(service, current, per_node)
+    for slot in slots.values():
+        if len(slot.tasks) > 1 and _is_complete(slot):
+            # A task that was given up with its node has succeeded after all.
+            needless = [task for task in slot.live if not is_terminal(task)]
+            decision.groups += drop(service, needless, TaskState.TASK_STATE_SHUTDOWN, world, "its work is done")
+    return slots
 
 
 def _is_complete(slot: Slot) -> bool:

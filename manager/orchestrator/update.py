@@ -16,10 +16,13 @@ each slot went.
 Semantics: SwarmKit's manager/orchestrator/update.
 """
 
+import math
+
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator import standby, update_status
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import UPDATE, short
+from flota.manager.orchestrator.lost_nodes import is_away, lost_at
 from flota.manager.orchestrator.migration import is_changing, pair_of
 from flota.manager.orchestrator.restart import stopped_at, succeed
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, fresh, has_ended
@@ -36,7 +39,7 @@ from flota.manager.orchestrator.verdicts import (
     judge,
 )
 from flota.specs.constraints import node_fits
-from flota.specs.defaults import mode_of
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS, mode_of
 from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
@@ -98,12 +101,31 @@ class _Step:
                 return self._fail(f"no node took a task of the new version within {duration(plan.deadline)}")
             return None
         to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
+        if not by_user and (waiting := self._waits_too_long(to_do)):
+            return self._fail(waiting)
         unproven = any(one.outcome in (Outcome.STARTING, Outcome.WATCHED) for one in self.verdicts.values())
         if not to_do and not self.busy and not unproven and not by_user:
             return self._finish(bad)
         self._advance(to_do, 0 if self._is_held() else (plan.parallelism or len(self.live)) - len(self.busy))
         self._record_proofs()
         return None
+
+    def _waits_too_long(self, to_do: list[Slot]) -> str:
+        """For people: a slot that could not begin before the deadline, because its node does not answer."""
+        service, world = self.service, self.world
+        for slot in to_do:
+            node = world.node(slot.live[0].node_id)
+            if slot.key in self.resting or slot.key in self.verdicts or node is None or not is_away(node):
+                continue
+            since = max(seconds(service.update_status.started_at), seconds(node.status.since))
+            limit = self.plan.deadline
+            if node.status.state != NodeState.NODE_STATE_DOWN or lost_at(service, node, world.cluster) < math.inf:
+                # It ends by itself.
+                limit = max(limit, UPDATE_DEADLINE_SECONDS)
+            if is_overdue(service, since, limit, world, self.decision):
+                name = node.description.hostname or node.id
+                return f"{name} did not answer within {duration(limit)}, and its task may still run"
+        return ""
 
     def _is_busy(self, slot: Slot) -> bool:
         """Whether the slot counts against parallelism."""

@@ -293,7 +293,7 @@ class Controller:
 
     async def _start(self) -> Outcome | None:
         while not self._launched and (other := self._predecessor(self)) is not None:
-            self._observe(STARTING, f"waiting for task {other.id[:12]} to end on this node")
+            self._observe(STARTING, f"waiting for its predecessor {other.id[:12]} on this node")
             await asyncio.sleep(_LOOK)
         if not self._launched:
             self._launched = True

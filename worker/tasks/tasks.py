@@ -21,7 +21,7 @@ from flota.worker.runtime.container import ContainerState
 from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal, Remembered
-from flota.worker.tasks.state_machine import READY, RUNNING, STARTING, is_over
+from flota.worker.tasks.state_machine import COMPLETE, READY, RUNNING, STARTING, is_over
 
 _log = structlog.get_logger("tasks")
 
@@ -177,9 +177,9 @@ class Tasks:
             self._report(assigned.id, status)
 
     def _predecessor(self, successor: Controller) -> Controller | None:
-        """A task of the same slot that still runs here although it is not wanted: both could write to the same files.
+        """A task of the same slot that still runs here although it is not wanted, or that has done the job.
 
-        Without such files, a task that is meant to start first, or to wake its service, does not wait.
+        Without files that both could write to, a task that starts first, or wakes its service, does not wait.
         """
         task = successor.task
         writes = any(
@@ -190,7 +190,7 @@ class Tasks:
             return None
         for other in self._controllers.values():
             same_slot = other.task.slot == task.slot and other.task.service_id == task.service_id
-            if same_slot and other.runs and (other.ends or other.task.HasField("set_aside")):
+            if same_slot and _holds_up(other, task):
                 return other
         return None
 
@@ -247,3 +247,11 @@ class Tasks:
         elif is_over(status.state):
             metrics.ENDED.labels(short_name(status.state).lower()).inc()
         self._report(controller.id, status)
+
+
+def _holds_up(other: Controller, successor: Task) -> bool:
+    if other.runs:
+        return other.ends or other.task.HasField("set_aside")
+    # The managers withdraw the successor as soon as they hear of this success.
+    same_run = successor.HasField("job_iteration") and other.task.job_iteration == successor.job_iteration
+    return same_run and other.status.state == COMPLETE

@@ -8,8 +8,7 @@
 |   | that reserve all of a node's generic resources of a kind; ports that are published on one interface;
 |   | images without a registry that services call by their ids; networks in the nodes' LAN (macvlan, ipvlan);
 |   | further subnets of networks that are full |
-| 4 | deadlines of updates; updates that a user paused; tasks on standby |
-| 4 | `lost_after` of services and of the swarm |
+| 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm |
 """
 
 LEVEL = 4

@@ -276,14 +276,35 @@ class NodeStatus(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
+    SILENT_SINCE_FIELD_NUMBER: _builtins.int
+    REPLACE_AFTER_FIELD_NUMBER: _builtins.int
+    BACK_BY_FIELD_NUMBER: _builtins.int
+    LOSSES_FIELD_NUMBER: _builtins.int
+    RETURNED_AT_FIELD_NUMBER: _builtins.int
     state: _types_pb2.NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
     """The address managers see it under."""
+    losses: _builtins.int
+    """How often it was lost in a row, each time soon after its return; and when it returned last."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When it came into this state."""
 
+    @_builtins.property
+    def silent_since(self) -> _timestamp_pb2.Timestamp:
+        """DOWN: when it was last heard of. Unset if it left the swarm: then its tasks are replaced at once."""
+
+    @_builtins.property
+    def replace_after(self) -> _timestamp_pb2.Timestamp:
+        """DOWN: no task of it gets a stand-in before, because the leader is new or suspects itself."""
+
+    @_builtins.property
+    def back_by(self) -> _timestamp_pb2.Timestamp:
+        """DISCONNECTED: its daemon stopped in order and its containers run on; it is DOWN if it is not back by then."""
+
+    @_builtins.property
+    def returned_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -291,10 +312,15 @@ class NodeStatus(_message.Message):
         message: _builtins.str = ...,
         address: _builtins.str = ...,
         since: _timestamp_pb2.Timestamp | None = ...,
+        silent_since: _timestamp_pb2.Timestamp | None = ...,
+        replace_after: _timestamp_pb2.Timestamp | None = ...,
+        back_by: _timestamp_pb2.Timestamp | None = ...,
+        losses: _builtins.int = ...,
+        returned_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["since", b"since"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["back_by", b"back_by", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "message", b"message", "since", b"since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "losses", b"losses", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -741,6 +767,32 @@ class Restarts(_message.Message):
 Global___Restarts: _TypeAlias = Restarts  # noqa: Y015
 
 @_typing.final
+class SetAside(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESIRED_STATE_FIELD_NUMBER: _builtins.int
+    REPORTED_AT_FIELD_NUMBER: _builtins.int
+    desired_state: _types_pb2.TaskState.ValueType
+    """What was wanted of the task before."""
+    @_builtins.property
+    def reported_at(self) -> _timestamp_pb2.Timestamp:
+        """When its worker last reported it. A worker does so whenever it is sent a task that is set aside."""
+
+    def __init__(
+        self,
+        *,
+        desired_state: _types_pb2.TaskState.ValueType = ...,
+        reported_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reported_at", b"reported_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired_state", b"desired_state", "reported_at", b"reported_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetAside: _TypeAlias = SetAside  # noqa: Y015
+
+@_typing.final
 class Task(_message.Message):
     """Task is one try to run one container on one node. It is never moved and never restarted: its slot gets a new one."""
 
@@ -777,6 +829,8 @@ class Task(_message.Message):
     PROVEN_FIELD_NUMBER: _builtins.int
     RESTARTS_FIELD_NUMBER: _builtins.int
     FORMER_NODE_ID_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
+    RESUMED_AT_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -853,6 +907,16 @@ class Task(_message.Message):
     def restarts(self) -> Global___Restarts:
         """The failures in its slot before it."""
 
+    @_builtins.property
+    def set_aside(self) -> Global___SetAside:
+        """While it is wanted SHUTDOWN: only because its node fell silent. Its worker is not told to stop it, and it may be
+        wanted again when the node returns.
+        """
+
+    @_builtins.property
+    def resumed_at(self) -> _timestamp_pb2.Timestamp:
+        """When it was wanted again after that: it is its slot's newest task from then on."""
+
     def __init__(
         self,
         *,
@@ -887,10 +951,12 @@ class Task(_message.Message):
         proven: _builtins.bool = ...,
         restarts: Global___Restarts | None = ...,
         former_node_id: _builtins.str = ...,
+        set_aside: Global___SetAside | None = ...,
+        resumed_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "former_node_id", b"former_node_id", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "former_node_id", b"former_node_id", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,8 @@
 5. Traffic avoids a silent node within seconds, but not one whose daemon said that it stops.
 
 To add one: a method `check_…` is called after every transaction, `watch_…` twice a second; `started` and `stopped`
-see every program. The rules about resources and addresses are those of rules.py.
+see every program. The rules about resources and addresses are those of rules.py, those about updates of
+update_rules.py.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from flota.specs.service_tasks import is_job, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateConfig
 from tests.simulation.orchestration.rules import BrokenRule
+from tests.simulation.orchestration.update_rules import UpdateRules
 
 if TYPE_CHECKING:
     from tests.simulation.orchestration.machines import Machine, Program
@@ -45,6 +47,7 @@ class Promises:
         # Tasks that may be stopped, and when each node was last seen drained.
         self._dispensable: set[str] = set()
         self._drained_at: dict[str, float] = {}
+        self._update_rules = UpdateRules(world)
         self._broken: list[str] = []
         self._checks = [getattr(self, name) for name in dir(self) if name.startswith("check_")]
         self._watches = [getattr(self, name) for name in dir(self) if name.startswith("watch_")]
@@ -128,6 +131,9 @@ class Promises:
             rules._check_reservations(node, tasks)
             rules._check_most(node, tasks)
         rules._check_addresses()
+
+    def check_updates(self) -> None:
+        self._broken += self._update_rules.broken()
 
     # Twice a second.
 

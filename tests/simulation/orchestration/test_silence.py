@@ -10,7 +10,7 @@ import pytest
 from flota.manager.control.statuses import status_of
 from flota.manager.control.tasks import shown_with_node
 from flota.v1.objects_pb2 import Cluster
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.machines import Machine
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.virtual_time import run
@@ -107,6 +107,20 @@ async def test_never_holds_through_an_update_until_the_node_is_drained(world: We
     assert await seconds_to_stand_in(world, service_id) < 2
 
 
+@story(2)
+async def test_an_update_that_waits_for_a_silent_node_ends_at_its_deadline(world: Weather) -> None:
+    spec = world.spec("db")
+    spec.lost_after.never, spec.update.deadline.seconds = True, 20
+    service_id = await world.deploy(spec)
+    world.programs(service_id)[0].machine.cut()
+    await asyncio.sleep(5)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(21)
+    status = world.store.services.get(service_id).update_status
+    assert status.state == UpdateStatus.STATE_PAUSED
+    assert "did not answer within 20s" in status.message
+
+
 @story(3)
 async def test_what_nothing_has_replaced_runs_on(world: Weather) -> None:
     machine = world.machines[0]
@@ -129,6 +143,19 @@ async def test_a_job_that_succeeded_meanwhile_is_complete(world: Weather) -> Non
     await away(40, world.machines[0])
     assert len(world.runs(service_id)) == 1
     assert [task.status.state for task in world.tasks(service_id)] == [TaskState.TASK_STATE_COMPLETE]
+
+
+@story(1)
+async def test_a_job_that_succeeded_on_a_node_that_was_given_up_does_not_run_again(world: Weather) -> None:
+    [machine] = world.machines
+    service_id = await world.deploy(world.job("job"))
+    machine.cut()
+    for availability in (NodeAvailability.NODE_AVAILABILITY_DRAIN, NodeAvailability.NODE_AVAILABILITY_ACTIVE):
+        await asyncio.sleep(5)
+        await world.set_availability(machine.id, availability)
+    await away(5, machine)
+    assert len(world.runs(service_id)) == 1
+    assert all(task.status.state > TaskState.TASK_STATE_RUNNING for task in world.tasks(service_id))
 
 
 @story(3)

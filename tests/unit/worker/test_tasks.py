@@ -179,7 +179,7 @@ async def test_a_successor_starts_only_after_its_predecessor_has_ended(tmp_path:
     worker.tasks.apply(update(new, other_slot, old), complete=True)
     await settle()
     assert worker.reports == {"old": "RUNNING", "new": "STARTING", "other": "RUNNING"}
-    assert worker.tasks.status("new").message == "waiting for task old to end on this node"
+    assert worker.tasks.status("new").message == "waiting for its predecessor old on this node"
     assert worker.tasks.running == 2
     await settle()
     assert worker.reports == {"old": "SHUTDOWN", "new": "RUNNING", "other": "RUNNING"}
