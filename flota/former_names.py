@@ -42,7 +42,6 @@ MOVED = {
     "manager.service_metrics": "manager.metrics.services",
     "manager.silent_nodes": "manager.dispatcher.silent_nodes",
     "manager.sleeping": "manager.controllers.sleeping",
-    "manager.stack_limits": "manager.access.stack_limits",
     "manager.swarm_metrics": "manager.metrics.docker_names",
     "manager.trust": "manager.access.trust",
     "manager.unjoined_nodes": "manager.controllers.unjoined_nodes",

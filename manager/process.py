@@ -16,7 +16,6 @@ import structlog
 
 from flota.base.background import TaskGroup
 from flota.manager.access.audit import Audit
-from flota.manager.access.stack_limits import Permit
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
 from flota.manager.autolock import Autolock, ManagerHere
@@ -152,7 +151,6 @@ class Manager:
             self._router,
             self._silent_nodes.look,
             self._audit.note,
-            Permit(self.store),
         )
         served = asyncio.get_running_loop().create_future()
         opening = asyncio.create_task(self._open_raft(served))
@@ -214,7 +212,7 @@ class Manager:
         tasks_pb2_grpc.add_TasksServicer_to_server(TaskCalls(self.store, self._node_calls), server)
         audit_pb2_grpc.add_AuditServicer_to_server(self._audit, server)
         users_pb2_grpc.add_UsersServicer_to_server(Users(self.store, note=self._audit.note), server)
-        volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self._node_calls), server)
+        volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkCheckCalls(self.store, self._node_calls), server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(UpgradeCalls(self.store, self._node_calls), server)
 

@@ -1,8 +1,9 @@
 """Resolves tags to digests before a service is created or changed, so that all nodes run the same image, whenever they
 pull it. Docker's client does the same (QueryRegistry).
 
-This machine's worker asks the registry. For an image that was built or loaded here it returns the id, by which other
-nodes fetch it from this one. If there is neither, the tag stays, with Docker's warning if the image is from a registry.
+This machine's worker asks the registry; the leader's does for a client on another machine. For an image that was built
+or loaded on a node it returns the id, by which other nodes fetch it from there. If there is neither, the tag stays,
+with Docker's warning if the image is from a registry.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from flota.client.session import Session
     from flota.v1.image_references import ImageReference
+    from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
     from flota.v1.objects_pb2 import Service
     from flota.v1.specs_pb2 import ServiceSpec
     from flota.v1.types_pb2 import Platform
@@ -105,10 +107,10 @@ async def _pinned(session: Session, image: str) -> _Pinned:
         return _Pinned(image)
     request = ResolveImageRequest(reference=image, registry_auth=credentials_for(image, session.warn))
     try:
-        found = await session.agent.ResolveImage(request, timeout=_LIMIT)
+        found = await _resolve(session, request)
     except grpc.aio.AioRpcError as error:
-        if error.code() == grpc.StatusCode.UNIMPLEMENTED or await _was_loaded(session, name):
-            # The daemon or the managers are older than this command.
+        old_daemon = error.code() == grpc.StatusCode.UNIMPLEMENTED and not session.remote
+        if old_daemon or await _was_loaded(session, name):
             return _Pinned(image)
         raise _NotPinned(
             f"image {image} could not be accessed on a registry to record its digest: each node will access it "
@@ -118,6 +120,12 @@ async def _pinned(session: Session, image: str) -> _Pinned:
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
     return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms))
+
+
+async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:
+    # A manager's network port has no worker behind it: there the leader asks the registry.
+    resolver = session.control if session.remote else session.agent
+    return await resolver.ResolveImage(request, timeout=_LIMIT)
 
 
 async def _was_loaded(session: Session, name: ImageReference) -> bool:
@@ -139,4 +147,6 @@ def _reason(error: object) -> str:
     assert isinstance(error, grpc.aio.AioRpcError)
     if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
         return f"its registry did not answer within {_LIMIT:g} s"
+    if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+        return "the managers' release resolves no tags: upgrade flota"
     return error.details() or error.code().name

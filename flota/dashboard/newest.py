@@ -1,7 +1,7 @@
 """Updates a service to the newest image of its tag, on a click or when CI calls the service's webhook.
 
 The cluster stores a digest of each webhook's token, in a config that lists omit. The token allows this update and
-nothing else.
+nothing else, with the rights of the user who created the webhook (manager/access/webhooks.py).
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from flota.client.session import Session
 from flota.dashboard import services
 from flota.dashboard.actions import done
 from flota.dashboard.pages import CLUSTER, session_of, show
-from flota.dashboard.services import HOOK, HOOK_SERVICE
+from flota.dashboard.people import PEOPLE
+from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
 from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest, UpdateServiceRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Service
@@ -99,6 +100,18 @@ async def remove_hook(request: web.Request) -> web.StreamResponse:
     return await done(request, "The webhook is removed")
 
 
+async def _update_as_owner(request: web.Request, labels: Mapping[str, str]) -> tuple[bool, list[str]]:
+    people, own, user = request.app[PEOPLE], request.app[CLUSTER].session, labels.get(HOOK_USER, "")
+    if people is not None:
+        async with people.acting_for(request, user, labels.get(HOOK_SERIAL, "")) as session:
+            return await take_newest(session, labels[HOOK_SERVICE])
+    if user and own.host.startswith("unix:"):
+        raise ClientError(
+            f"this webhook is user {user}'s, and this dashboard is root's: call it on a manager's dashboard"
+        )
+    return await take_newest(own, labels[HOOK_SERVICE])
+
+
 @routes.post("/hooks/{token}", name="hook")
 async def hook(request: web.Request) -> web.StreamResponse:
     """The webhook that CI calls after pushing an image: authorized by its token, without a session."""
@@ -107,7 +120,7 @@ async def hook(request: web.Request) -> web.StreamResponse:
         labels = config.spec.annotations.labels
         if labels.get(RECORD) == HOOK and labels.get(_HOOK_DIGEST) == digest:
             try:
-                changed, warnings = await take_newest(request.app[CLUSTER].session, labels[HOOK_SERVICE])
+                changed, warnings = await _update_as_owner(request, labels)
             except (ClientError, grpc.aio.AioRpcError) as error:
                 text = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
                 return web.json_response({"updated": False, "error": text}, status=502)

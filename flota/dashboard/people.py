@@ -7,6 +7,9 @@ nothing. The process may make calls for users because it has its manager's ident
 from __future__ import annotations
 
 import functools
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from aiohttp import web
@@ -24,18 +27,22 @@ if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
 
 _MOST = 64
+# Where the HTTP request that is being answered comes from, for the audit log.
+_client_address: ContextVar[str] = ContextVar("client_address", default="")
 
 
 class PersonSession(Session):
     """The command line's client with the rights of one user."""
 
     def __init__(self, host: str, identity: Identity, address: str, user: str, serial: str) -> None:
-        """`address` is the network address of this machine's manager."""
+        """`address` is the network address of this machine's manager. An empty `user` is root."""
         super().__init__(host)
         self._own = Session(host)
         connection = node_channel(identity, address)
-        caller = Caller(Kind.CALLER_USER, user=user, serial=serial)
-        self._channel = on_behalf_of(caller, connection)
+        kind = Kind.CALLER_USER if user else Kind.CALLER_LOCAL
+        self._channel = on_behalf_of(
+            lambda: Caller(kind, address=_client_address.get(), user=user, serial=serial), connection
+        )
 
     @functools.cached_property
     def agent(self) -> AgentAsyncStub:
@@ -70,6 +77,7 @@ class People:
         shown = shown_by(request)
         if shown is None:
             return None
+        _client_address.set(request.remote or "")
         visitor = self._known.pop(shown, None)
         if visitor is None:
             visitor = Visitor(name=shown[0])
@@ -81,6 +89,16 @@ class People:
         await visitor.session.control.GetCluster(GetClusterRequest())
         return visitor
 
+    @asynccontextmanager
+    async def acting_for(self, request: web.Request, user: str, serial: str) -> AsyncIterator[Session]:
+        """A session with the rights of a stored user, such as the owner of a webhook."""
+        _client_address.set(request.remote or "")
+        session = PersonSession(self._host, self._identity, self._address, user, serial)
+        try:
+            yield session
+        finally:
+            await session.close()
+
     async def _forget(self, shown: tuple[str, str]) -> None:
         session = self._known.pop(shown).session
         if session is not None:
@@ -90,6 +108,9 @@ class People:
         """Close all sessions."""
         for shown in [*self._known]:
             await self._forget(shown)
+
+
+PEOPLE: web.AppKey[People | None] = web.AppKey("people")
 
 
 def shown_by(request: web.Request) -> tuple[str, str] | None:

@@ -17,11 +17,11 @@ from flota.dashboard.actions import done, field_of
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
 from flota.dashboard.pictures import ServicePicture
+from flota.specs.ownership import HOOK, HOOK_SERVICE
 from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     NodeVerdict,
-    RemoveConfigRequest,
     RemoveServiceRequest,
     UpdateServiceRequest,
 )
@@ -34,7 +34,6 @@ routes = web.RouteTableDef()
 
 _MOST_ENDED = 10
 # Labels of the config that stores a webhook.
-HOOK, HOOK_SERVICE = "hook", "flota.dashboard.service"
 _MOST_VERDICTS = 100
 # The scheduler's filters, in its order.
 FILTERS = ("ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity")
@@ -322,7 +321,4 @@ async def remove(request: web.Request) -> web.StreamResponse:
         raise ClientError(f"nothing was removed: type {name} to remove it")
     control, service = session_of(request).control, await lookup.service(session_of(request), name)
     await control.RemoveService(RemoveServiceRequest(service_id=service.id))
-    for config in [*request.app[CLUSTER].tables.configs.values()]:
-        if is_hook(config, service.id):
-            await control.RemoveConfig(RemoveConfigRequest(config_id=config.id))
     return await done(request, f"{name} is removed", "/services")

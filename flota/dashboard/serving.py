@@ -38,7 +38,7 @@ from flota.dashboard.pages import (
     prepare,
     read_assets,
 )
-from flota.dashboard.people import People
+from flota.dashboard.people import PEOPLE, People
 from flota.dashboard.pictures import Pictures
 from flota.rpc.auth.identity import Identity
 from flota.v1.enums import settle_enums
@@ -52,7 +52,6 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 VISITORS = web.AppKey("visitors", Visitors)
 COOKIE = web.AppKey("cookie", str)
 _HOSTS: web.AppKey[frozenset[str]] = web.AppKey("hosts", frozenset)
-_PEOPLE: web.AppKey[People | None] = web.AppKey("people")
 # Limit of a request body: the largest one is a stack's file.
 _MOST_BYTES = 4 << 20
 _FORGET_SECONDS = 60.0
@@ -85,7 +84,7 @@ def make_app(
     # Browsers send a host's cookies to all its ports: each dashboard has its own cookie name.
     app[COOKIE] = f"flota-{port}"
     app[_HOSTS] = frozenset(f"{name}:{port}" for name in names)
-    app[_PEOPLE] = people
+    app[PEOPLE] = people
     app[TEMPLATES] = environment()
     app[CLUSTER] = Watched(session)
     app[FIGURES] = Figures(session)
@@ -154,7 +153,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     kind = request.match_info.route.name
     if kind == "hook" or request.match_info.handler in (_asset, _enter):
         return await handler(request)
-    people = request.app[_PEOPLE]
+    people = request.app[PEOPLE]
     if people is not None:
         visitor = await people.of(request)
     else:
@@ -173,7 +172,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
 
 def _closed(request: web.Request) -> web.Response:
     found = request.app[TEMPLATES].get_template("closed.html")
-    text = found.render(people=request.app[_PEOPLE] is not None)
+    text = found.render(people=request.app[PEOPLE] is not None)
     return web.Response(text=text, content_type="text/html", status=401)
 
 

@@ -8,7 +8,7 @@ only the managers decide, and they decide by gRPC call, not by HTTP request.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -32,6 +32,8 @@ from flota.v1.users_pb2_grpc import UsersStub
 # Seconds for which a stream continues while no manager answers: an election takes about one.
 _PATIENCE = 30.0
 _PAUSE = 0.5
+# Streams of requests whose first message names the container.
+_NAMED_BY_START = frozenset(f"/flota.v1.Containers/{name}" for name in ("ExecIn", "AttachTo", "WriteArchive"))
 _NO_MANAGER = "this machine is no manager: users' certificates are for managers"
 
 
@@ -89,9 +91,10 @@ class ManagerHere:
 class PersonBackend(Backend):
     """The backend `own`, which has root's rights, limited to those of one user."""
 
-    def __init__(self, own: Backend, manager: grpc.aio.Channel, user: str, serial: str) -> None:
+    def __init__(self, own: Backend, manager: grpc.aio.Channel, user: str, serial: str, address: str = "") -> None:
         here = local_channel(own.host, [_UnaryUnary(self), _UnaryStream(self), _StreamUnary(self), _StreamStream(self)])
-        super().__init__(own.host, here, on_behalf_of(Caller(Kind.CALLER_USER, user=user, serial=serial), manager))
+        caller = Caller(Kind.CALLER_USER, address=address, user=user, serial=serial)
+        super().__init__(own.host, here, on_behalf_of(caller, manager))
         self._own = own
         self._users = UsersStub(self.cluster)
         # References: the request, and its background work.
@@ -111,7 +114,11 @@ class PersonBackend(Backend):
     async def call(self, begin: Callable[[Any, Any], Any], details: Any, request: Any) -> Any:
         """Make a call to this machine, for the interceptors below."""
         path = details.method.decode() if isinstance(details.method, bytes) else details.method
-        right = await self._held(path, _subject(request))
+        first = request
+        if path in _NAMED_BY_START:
+            first = await anext(request)
+            request = _chain(first, request)
+        right = await self._held(path, _subject(getattr(first, "start", first)))
         call = await begin(details, request)
         if not hasattr(call, "add_done_callback") or call.done():
             right.cancel()
@@ -193,7 +200,9 @@ class Visitors:
         """The user's backend; None: the client has root's rights. Raises PermissionDenied, Unavailable."""
         shown = self._shown(request)
         if shown.unit == USER_OU:
-            return PersonBackend(self._own, await self._manager.channel(), shown.name, shown.serial)
+            return PersonBackend(
+                self._own, await self._manager.channel(), shown.name, shown.serial, request.remote or ""
+            )
         # If the swarm's root CA was configured here, against all advice, workers' certificates verify, too.
         if self._only_users or shown.unit in (MANAGER_OU, WORKER_OU, SERVER_OU):
             name = shown.name or "this client"
@@ -201,9 +210,15 @@ class Visitors:
         return None
 
 
+async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    yield first
+    async for request in rest:
+        yield request
+
+
 def _subject(request: Any) -> str:
-    """The object that a request names; empty for a stream of requests."""
-    for name in ("id", "name", "reference", "image"):
+    """The object that a request names, for the audit log."""
+    for name in ("id", "task", "name", "reference", "image"):
         if isinstance(found := getattr(request, name, ""), str) and found:
             return found
     return ""

@@ -6,6 +6,7 @@ INTERNAL with one line for the caller and the trace in the log.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
@@ -15,9 +16,10 @@ from typing import Any
 import grpc
 import grpc.aio
 import structlog
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 
 from flota.rpc.auth.callers import Caller, current_caller, set_caller
+from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.channels import MAX_MESSAGE_BYTES
 from flota.rpc.contract import Method
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, ResourceExhausted, TurnedAway, Undecided
@@ -36,11 +38,11 @@ LARGEST_TAKEN = 16 << 20
 # The limit for decoding one, by service.
 _LARGEST = 4 << 20
 _LARGEST_OF = {"RaftTransport": LARGEST_TAKEN, "NodeCalls": LARGEST_TAKEN}
+# Seconds after which a stream that has neither answered nor failed is recorded as successful.
+_STREAM_RESULT_TIMEOUT = 1.0
 
 # Called when a call begins; returns a function that is called at its end with the error, or nothing.
 Audit = Callable[[Method, Caller, object], Callable[[str], None]]
-# Raises PermissionDenied for a request that its caller may not make.
-Permit = Callable[[Caller, Message], None]
 Check = Callable[[Method, Any, dict[str, Any]], Caller]
 
 
@@ -57,6 +59,36 @@ def encode(handler: Any, answer: Any) -> bytes:
     return data
 
 
+class _Record:
+    """The audit record of one call; its first result counts. Calls that change nothing are recorded when refused."""
+
+    def __init__(self, audit: Audit | None, method: Method) -> None:
+        self._audit, self._method = audit, method
+        self._request: object = None
+        self._end: Callable[[str], None] | None = None
+
+    def begin(self, request: object) -> None:
+        self._request = request
+        if self._audit is not None and self._method.path in RECORDED:
+            self._end = self._audit(self._method, current_caller(), request)
+
+    def end(self, error: Exception | None = None) -> None:
+        if self._audit is None or isinstance(error, TurnedAway):
+            return
+        if self._end is None and isinstance(error, PermissionDenied) and current_caller().user:
+            self._end = self._audit(self._method, current_caller(), self._request)
+        if self._end is not None:
+            self._end("" if error is None else str(error) or type(error).__name__)
+        self._audit = None
+
+
+async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
+    if first is not None:
+        yield first
+        async for request in rest:
+            yield request
+
+
 async def _fail(context: Any, method: Method, error: Exception) -> None:
     if isinstance(error, FlotaError):
         await context.abort(error.code, str(error), trailers_of(error))
@@ -69,8 +101,7 @@ def guarded(
     handler: Any,
     check: Check,
     metadata: dict[str, Any],
-    audit: Audit,
-    permit: Permit,
+    audit: Audit | None,
     *,
     stale: str = "",
     retried: bool = False,
@@ -98,18 +129,22 @@ def guarded(
         async for request in requests:
             yield read(request)
 
-    def begin(request: Any) -> tuple[Any, Callable[[str], None]]:
-        """The handler's request, and the function to call at its end."""
-        if method.client_streams:
-            return read_all(request), audit(method, current_caller(), None)
-        message = read(request)
-        end = audit(method, current_caller(), message)
-        try:
-            permit(current_caller(), message)
-        except PermissionDenied as error:
-            end(str(error))
-            raise
-        return message, end
+    async def begin(request: Any, record: _Record) -> Any:
+        """The handler's request. Raises PermissionDenied for a user whose role is too low."""
+        caller = current_caller()
+        if not method.client_streams:
+            given = first = read(request)
+        elif method.path in RECORDED:
+            # The first message names the object, such as the task of an exec.
+            rest = read_all(request)
+            first = await anext(rest, None)
+            given = _chain(first, rest)
+        else:
+            given, first = read_all(request), None
+        record.begin(first)
+        if caller.kind == Kind.CALLER_USER:
+            check_call(method, caller)
+        return given
 
     def enter(context: Any) -> None:
         set_caller(check(method, context, metadata))
@@ -122,14 +157,13 @@ def guarded(
         made = begin_answer(stale)
         try:
             enter(context)
-            given, end = begin(request)
+            record = _Record(audit, method)
             try:
-                result = await behaviour(given, context)
-            except FlotaError as error:
-                if not isinstance(error, TurnedAway):
-                    end(str(error))
+                result = await behaviour(await begin(request, record), context)
+            except Exception as error:
+                record.end(error)
                 raise
-            end("")
+            record.end()
         except grpc.aio.AbortError:
             raise
         except (TurnedAway, Undecided) as error:
@@ -147,11 +181,22 @@ def guarded(
         made = begin_answer()
         try:
             enter(context)
-            given, end = begin(request)
-            # Streams, such as a shell in a container, are noted as successful when they begin.
-            end("")
-            async for message in behaviour(given, context):
-                yield message
+            record, timer = _Record(audit, method), None
+            try:
+                given = await begin(request, record)
+                if method.path in RECORDED:
+                    # A stream, such as a shell in a container, is recorded when it has begun, not when it ends.
+                    timer = asyncio.get_running_loop().call_later(_STREAM_RESULT_TIMEOUT, record.end)
+                async for message in behaviour(given, context):
+                    record.end()
+                    yield message
+            except Exception as error:
+                record.end(error)
+                raise
+            finally:
+                record.end()
+                if timer is not None:
+                    timer.cancel()
             if made.stale:
                 context.set_trailing_metadata(stale_metadata(made.stale))
         except grpc.aio.AbortError:

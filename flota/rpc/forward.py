@@ -261,9 +261,13 @@ def failing_handler(method: Method, error: FlotaError) -> Handler:
 class _OnBehalf:
     """A channel that adds the user on whose behalf it is used to every call."""
 
-    def __init__(self, channel: grpc.aio.Channel, caller: Caller) -> None:
+    def __init__(self, channel: grpc.aio.Channel, caller: Caller | Callable[[], Caller]) -> None:
         self._channel = channel
-        self._name = (CALLER_KEY, caller.to_metadata())
+        self._caller = caller
+
+    @property
+    def _name(self) -> tuple[str, str]:
+        return CALLER_KEY, (self._caller() if callable(self._caller) else self._caller).to_metadata()
 
     def __getattr__(self, kind: str) -> Any:
         """unary_unary, unary_stream, …: what stubs are made of."""
@@ -278,6 +282,6 @@ class _OnBehalf:
         return made
 
 
-def on_behalf_of(caller: Caller, channel: grpc.aio.Channel) -> grpc.aio.Channel:
+def on_behalf_of(caller: Caller | Callable[[], Caller], channel: grpc.aio.Channel) -> grpc.aio.Channel:
     """`channel`, which is a manager's to a manager, for what a user asks: that one counts the user's rights."""
     return cast(grpc.aio.Channel, _OnBehalf(channel, caller))

@@ -15,9 +15,9 @@ from typing import Any, Protocol
 import grpc
 import grpc.aio
 
-from flota.rpc.answering import Audit, Check, Permit, encode, guarded
-from flota.rpc.auth.callers import LOCAL, Authenticator, Caller, host_of_peer
-from flota.rpc.auth.rights import RECORDED, check_call, check_request
+from flota.rpc.answering import Audit, Check, encode, guarded
+from flota.rpc.auth.callers import LOCAL, Authenticator, Caller, UserRemoved, host_of_peer
+from flota.rpc.auth.rights import RECORDED, check_call
 from flota.rpc.contract import Method, methods
 from flota.rpc.errors import FlotaError, NoLeader, PermissionDenied, TurnedAway, Unauthenticated, Undecided
 from flota.rpc.forward import (
@@ -64,9 +64,8 @@ class Gate(grpc.aio.ServerInterceptor):
         router: Router | None,
         watch: Callable[[str, str], None] | None = None,
         audit: Audit | None = None,
-        permit: Permit = check_request,
     ) -> None:
-        self._audit, self._permit = audit, permit
+        self._audit = audit
         self._authenticate = authenticate
         self._router = router
         self._streams = OpenStreams(self._now, watch=watch)
@@ -108,11 +107,7 @@ class Gate(grpc.aio.ServerInterceptor):
         stale: str = "",
         retried: bool = False,
     ) -> Handler:
-        audit = self._audit_for(method)
-        return guarded(method, handler, check, metadata, audit, self._permit, stale=stale, retried=retried)
-
-    def _audit_for(self, method: Method) -> Audit:
-        return self._audit if self._audit is not None and method.path in RECORDED else _no_audit
+        return guarded(method, handler, check, metadata, self._audit, stale=stale, retried=retried)
 
     def _revocable(self, method: Method, handler: Handler, metadata: dict[str, Any]) -> Handler:
         """A stream between machines ends when its caller loses the permission for it."""
@@ -136,9 +131,7 @@ class Gate(grpc.aio.ServerInterceptor):
                     raise
                 channel, stale = None, str(error)
             if channel is not None:
-                return await forward_unary(
-                    method, channel, request, context, self._check(method, context, metadata, check_role=False)
-                )
+                return await forward_unary(method, channel, request, context, self._check(method, context, metadata))
             here: Any = self._answered(method, handler, self._check, metadata, stale=stale, retried=True)
             answer = await here.unary_unary(request, context)
             return encode(handler, answer)
@@ -161,7 +154,7 @@ class Gate(grpc.aio.ServerInterceptor):
                 try:
                     if not counted:
                         counted = True
-                        self._admit(method, context, metadata, check_role=False)
+                        self._admit(method, context, metadata)
                     return await attempt(request, context)
                 except LeaderLost as error:
                     undecided = undecided or not (error.never_sent or method.only_reads)
@@ -186,37 +179,42 @@ class Gate(grpc.aio.ServerInterceptor):
 
         return rpc_handler(method, one, None, None, None)
 
-    def _admit(self, method: Method, context: Any, metadata: dict[str, Any], *, check_role: bool = True) -> Caller:
+    def _admit(self, method: Method, context: Any, metadata: dict[str, Any]) -> Caller:
         """The same as `_check` for a call that begins. Raises ResourceExhausted, too, when there are too many."""
-        caller = self._check(method, context, metadata, check_role=check_role)
+        caller = self._check(method, context, metadata)
         if self._authenticate is not None:
             self._rates.check(method.path, caller)
         return caller
 
-    def _check(self, method: Method, context: Any, metadata: dict[str, Any], *, check_role: bool = True) -> Caller:
+    def _check(self, method: Method, context: Any, metadata: dict[str, Any]) -> Caller:
         """The caller. Raises Unauthenticated, PermissionDenied, TurnedAway.
 
-        `check_role` a user's role: else the leader does, which keeps the audit log.
+        A user's role is checked where the call is answered (answering.py), so that the leader records a refusal with
+        its object. That goes for a removed user, too, who has no role.
         """
         if self._authenticate is None:
             caller = LOCAL
         else:
-            calling = self._calling(context, metadata)
-            caller = self._now(calling)
-            if calling.named is None:
-                caller = replace(caller, address=host_of_peer(context.peer()))
-            elif not method.to_leader:
+            forwarded = CALLER_KEY in metadata
+            try:
+                caller = self._now(self._calling(context, metadata))
+            except UserRemoved as error:
+                if not method.to_leader:
+                    raise
+                caller = error.caller
+            if forwarded and not method.to_leader:
                 # Calls that each machine answers itself are not forwarded: such as a backup, which only root here may
                 # have.
                 raise PermissionDenied(f"{method.path} is not passed on for others")
-            elif caller.kind == Kind.CALLER_LOCAL:
-                # Root on another manager.
+            if not forwarded or (caller.kind == Kind.CALLER_LOCAL and not caller.address):
+                # Root on another manager has that manager's address.
                 caller = replace(caller, address=host_of_peer(context.peer()))
-        if check_role or caller.kind != Kind.CALLER_USER:
+        if caller.kind != Kind.CALLER_USER:
             try:
                 check_call(method, caller)
             except PermissionDenied as error:
-                self._audit_for(method)(method, caller, None)(str(error))
+                if self._audit is not None and method.path in RECORDED:
+                    self._audit(method, caller, None)(str(error))
                 raise
         return caller
 
@@ -247,10 +245,6 @@ class Gate(grpc.aio.ServerInterceptor):
         if peer.kind != Kind.CALLER_MANAGER:
             raise PermissionDenied("only managers may pass calls on for others")
         return self._authenticate.now(calling.named)
-
-
-def _no_audit(*_: object) -> Callable[[str], None]:
-    return lambda _: None
 
 
 def _for(named: Caller | None, refusal: PermissionDenied) -> FlotaError:

@@ -51,7 +51,7 @@ class Rates:
 
     def _take(self, what: str, caller: Caller, rate: Rate) -> None:
         who = caller.node_id or caller.user or f"the join token for {'managers' if caller.role else 'workers'}"
-        key, now = (what, who), self._clock()
+        key, now = (what, who + caller.serial), self._clock()
         left, since = self._buckets.pop(key, (float(rate.at_once), now))
         left = min(rate.at_once, left + (now - since) * rate.per_second)
         allowed = left >= 1

@@ -16,10 +16,9 @@ import grpc.aio
 
 from flota.base.port_holders import holder
 from flota.base.socket_files import root_only
-from flota.rpc.answering import LARGEST_TAKEN, Audit, Permit
+from flota.rpc.answering import LARGEST_TAKEN, Audit
 from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
-from flota.rpc.auth.rights import check_request
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES
 from flota.rpc.gate import Gate, Router
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
@@ -77,14 +76,12 @@ def node_server(
     router: Router | None = None,
     watch: Callable[[str, str], None] | None = None,
     audit: Audit | None = None,
-    permit: Permit = check_request,
 ) -> grpc.aio.Server:
     """A server for other nodes on `listen` (host:port), mutual TLS; add servicers, then start it.
 
     `trust` is asked at every handshake and every call, so that rotated tokens and removed nodes count at once. `watch`:
     see OpenStreams.
-    `audit` is called for calls that change something, `permit` authorizes requests of users. Raises OSError when the
-    address cannot be had.
+    `audit` is called for calls that change something. Raises OSError when the address cannot be had.
     """
     shown: Trust | None = None
 
@@ -104,7 +101,7 @@ def node_server(
         configuration,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
         require_client_authentication=True,
     )
-    gate = Gate(_LateAuthenticator(trust), router, watch, audit, permit)
+    gate = Gate(_LateAuthenticator(trust), router, watch, audit)
     # Types describe the library's public class, which is another one.
     server: grpc.aio.Server = AcceptingServer([gate], _NODE_OPTIONS)  # type: ignore[assignment]
     try:

@@ -7,7 +7,7 @@ loses leadership writes it when it leads again.
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -25,6 +25,7 @@ from flota.v1.audit_pb2 import AuditPage, AuditRecord, ListAuditRequest, ListAud
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ids import new_id
 from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import task_name
 
 _log = structlog.get_logger("audit")
 PAGE, PAGES = 100, 100
@@ -36,6 +37,9 @@ _LONGEST = 300
 _LEVEL = 3
 # Records of small pages that one transaction merges.
 _MAX_MERGED = 500
+_NAMING_FIELDS = ("name", "stack", "task", "task_id", "reference")
+# Records of one removed user in a minute: a client that keeps retrying must not push the others out of the log.
+_MAX_OF_REMOVED_USER, _MINUTE = 10, 60.0
 
 
 class Action(NamedTuple):
@@ -65,9 +69,13 @@ class Audit(audit_pb2_grpc.AuditServicer):
         self._store, self._clock = store, clock
         self._waiting: deque[AuditRecord] = deque(maxlen=PAGE * PAGES)
         self._wake = asyncio.Event()
+        self._attempts: Counter[str] = Counter()
+        self._attempts_since = 0.0
 
     def note(self, method: Method, caller: Caller, request: object) -> Callable[[str], None]:
         """Record the start of a call; call the returned function with its error, or without one."""
+        if caller.user and not caller.user_role and not self._admits_removed(caller.user):
+            return lambda _: None
         call = _OpenCall(method.path.rpartition("/")[2])
         _open_call.set(call)
         record = self._record(caller, Action(call.call, self._subject(request)))
@@ -77,6 +85,13 @@ class Audit(audit_pb2_grpc.AuditServicer):
                 self._enqueue(record, error)
 
         return end
+
+    def _admits_removed(self, user: str) -> bool:
+        if abs(self._clock.now() - self._attempts_since) >= _MINUTE:
+            self._attempts.clear()
+            self._attempts_since = self._clock.now()
+        self._attempts[user] += 1
+        return self._attempts[user] <= _MAX_OF_REMOVED_USER
 
     def write_with(self, tx: Transaction, caller: Caller, actions: Sequence[Action]) -> bool:
         """Add the records of `actions` to the transaction that makes them; returns whether it did."""
@@ -138,8 +153,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
 
     def _subject(self, request: Any) -> str:
         """A name, if there is one: an id is meaningless once the object is gone."""
-        if name := getattr(getattr(getattr(request, "spec", None), "annotations", None), "name", ""):
-            return str(name)
+        # The first message of a stream, and a request that is passed on to a node.
+        request = getattr(request, "start", None) or getattr(request, "request", None) or request
         for word, table in (
             ("service", self._store.services),
             ("network", self._store.networks),
@@ -149,10 +164,16 @@ class Audit(audit_pb2_grpc.AuditServicer):
             if id := getattr(request, f"{word}_id", ""):
                 found: Any = table.get(id)
                 return str(found.spec.annotations.name) if found is not None else str(id)
+        if ids := getattr(request, "service_ids", None):
+            services = ((id, self._store.services.get(id)) for id in ids[:PAGE])
+            return ", ".join(one.spec.annotations.name if one is not None else id for id, one in services)
         if id := getattr(request, "node_id", ""):
             node = self._store.nodes.get(id)
             return str(node.description.hostname if node is not None else id)
-        return str(getattr(request, "name", "") or getattr(request, "task_id", ""))
+        named = getattr(getattr(request, "spec", None), "annotations", request)
+        name = str(next(filter(None, (getattr(named, field, "") for field in _NAMING_FIELDS)), ""))
+        task = self._store.tasks.get(name)
+        return task_name(task) if task is not None else name
 
 
 def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:

@@ -1,14 +1,15 @@
 """What a role may do with stacks and their objects. Callers come from `Operation.caller_in` or from the gate."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
+from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
+from flota.specs.ownership import SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.front_door import PURPOSE, USERS
+from flota.v1.front_door import PAGE, PURPOSE, USERS
 from flota.v1.objects_pb2 import Secret
-from flota.v1.ownership import SHARED, STACK
 from flota.v1.types_pb2 import Annotations
 from flota.v1.users_pb2 import UserRole
 
@@ -51,28 +52,85 @@ def check_stack(caller: Caller, stack: str, what: str = "") -> None:
         raise PermissionDenied(f"user {caller.user} may change only {listed(caller.stacks)}, not the stack {stack}")
 
 
-def is_shared_with(annotations: Annotations, stacks: Iterable[str]) -> bool:
+def is_shared_with(labels: Mapping[str, str], stacks: Iterable[str]) -> bool:
     """Whether an admin has shared the object with one of `stacks`."""
-    names = {name.strip() for name in annotations.labels.get(SHARED, "").split(",")}
+    names = {name.strip() for name in labels.get(SHARED, "").split(",")}
     return "*" in names or not names.isdisjoint(stacks)
 
 
 def may_use(caller: Caller, annotations: Annotations) -> bool:
     """Whether the caller may give the object to a service."""
-    return may_change(caller, stack_of(annotations)) or is_shared_with(annotations, caller.stacks)
+    return may_change(caller, stack_of(annotations)) or is_shared_with(annotations.labels, caller.stacks)
+
+
+def sharing_advice(caller: Caller) -> str:
+    return f" (an admin can share it with the label {SHARED}={','.join(sorted(caller.stacks))})"
 
 
 def is_for_managers(annotations: Annotations) -> bool:
-    """Whether the managers or the front door act on a secret for the whole cluster: certificates, DNS credentials."""
-    return annotations.labels.get(PURPOSE, USERS) != USERS
+    """Whether the managers or the front door act on an object for the whole cluster: certificates, DNS credentials.
+
+    User lists and error pages take effect only in the routes that name them.
+    """
+    return annotations.labels.get(PURPOSE, USERS) not in (USERS, PAGE)
 
 
 def may_read_secret(caller: Caller, secret: Secret) -> bool:
     """Whether the caller could read the content by mounting it. Others get no hash of it and no comparison with it."""
     annotations = secret.spec.annotations
     if is_for_managers(annotations):
-        return is_admin(caller) or (is_operator(caller) and is_shared_with(annotations, caller.stacks))
+        return is_admin(caller) or (is_operator(caller) and is_shared_with(annotations.labels, caller.stacks))
     return is_operator(caller) and may_use(caller, annotations)
+
+
+def known_stacks(tx: Transaction) -> frozenset[str]:
+    """Stacks that have a service, a network or an operator."""
+    stacks = {stack_of(service.spec.annotations) for service in tx.services}
+    stacks |= {stack_of(network.spec.annotations) for network in tx.networks}
+    stacks |= {stack for cluster in tx.clusters for user in cluster.users.values() for stack in user.stacks}
+    return frozenset(stacks - {""})
+
+
+def stack_by_prefix(name: str, stacks: Iterable[str]) -> str:
+    """The stack to which a name such as `shop_web` belongs; empty when it begins with none of `stacks`."""
+    return max((stack for stack in stacks if name.startswith((f"{stack}_", f"{stack}."))), key=len, default="")
+
+
+def own_stack_for(caller: Caller, word: str, name: str) -> str:
+    """The stack of a new object without a stack's label. Raises PermissionDenied when that is ambiguous."""
+    stack = next(iter(caller.stacks)) if len(caller.stacks) == 1 else stack_by_prefix(name, caller.stacks)
+    if not stack:
+        raise PermissionDenied(
+            f"user {caller.user} has {listed(caller.stacks)}: begin the name of the {word} {name} with one of them, "
+            f"as in {min(caller.stacks)}_{name}"
+        )
+    return stack
+
+
+def adopt(caller: Caller, word: str, annotations: Annotations, before: Annotations | None = None) -> None:
+    """Give what a stack's operator creates or changes the label of the stack, if it has none."""
+    if caller.stacks and not stack_of(annotations):
+        annotations.labels[STACK] = stack_of(before) if before else own_stack_for(caller, word, annotations.name)
+
+
+def check_labels_kept(caller: Caller, labels: Mapping[str, str], before: Mapping[str, str]) -> None:
+    """Only admins share an object. Raises PermissionDenied."""
+    if not is_admin(caller) and labels.get(SHARED, "") not in ("", before.get(SHARED)):
+        raise needs_role(caller, f"the label {SHARED}")
+
+
+def check_annotations_change(
+    tx: Transaction, caller: Caller, word: str, annotations: Annotations, before: Annotations | None
+) -> None:
+    """The name and labels of a new or changed object are the caller's to give. Raises PermissionDenied."""
+    what = f"the {word} {annotations.name}"
+    check_stack(caller, stack_of(annotations), what)
+    check_labels_kept(caller, annotations.labels, before.labels if before is not None else {})
+    if caller.stacks and before is None:
+        # Otherwise the other stack's next deploy would find its name taken.
+        owner = stack_by_prefix(annotations.name, known_stacks(tx))
+        if owner and owner not in caller.stacks:
+            raise not_own(caller, f"the name {annotations.name}", owner)
 
 
 def listed(stacks: Iterable[str]) -> str:

@@ -6,6 +6,7 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any
 
+from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.ca.certificates import Signer
 from flota.manager.ca.service import certificate_life, roots_of
 from flota.manager.clock import Clock, SystemClock, timestamp
@@ -15,6 +16,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.auth.rights import RECORDED, check_call_here
 from flota.rpc.contract import methods
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.specs.ownership import HOOK_USER
 from flota.v1 import users_pb2_grpc
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import (
@@ -86,6 +88,7 @@ class Users(users_pb2_grpc.UsersServicer):
             if request.name not in cluster.users:
                 raise NotFound(f"user {request.name} not found")
             del cluster.users[request.name]
+            remove_webhooks(tx, HOOK_USER, request.name)
             tx.update(cluster)
 
         await self._store.update(remove)

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Any
 
+from flota.manager.access.permissions import check_stack, may_change, stack_of
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.control.redaction import shown_service
@@ -14,6 +15,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.node_snapshot import Picture, picture_of
 from flota.manager.store import Transaction
+from flota.rpc.auth.callers import current_caller
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     ExplainServiceResponse,
@@ -56,11 +58,14 @@ class Explaining(ControlBase):
         return answer
 
     async def RebalanceServices(self, request: RebalanceServicesRequest, context: Any) -> RebalanceServicesResponse:
-        """What would be moved; unless it is a dry run, also begin to. Raises NotFound."""
+        """What would be moved; unless it is a dry run, also begin to. Raises NotFound, PermissionDenied."""
         store = await self._fresh()
-        asked: Iterable[Service] = store.services
+        caller = current_caller()
+        asked = [service for service in store.services if may_change(caller, stack_of(service.spec.annotations))]
         if request.service_ids:
             asked = [find(store.services, "service", id) for id in request.service_ids]
+        for annotations in (service.spec.annotations for service in asked):
+            check_stack(caller, stack_of(annotations), f"the service {annotations.name}")
         picture = await picture_of(store)
         moves = await plan(asked, store, picture, self._clock.now())
         concerned = {move.task.service_id for move in moves}

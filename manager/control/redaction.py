@@ -3,7 +3,10 @@
 Objects that hold nothing confidential are shown as they are, without a copy.
 """
 
+from flota.manager.access.permissions import may_read_secret
 from flota.manager.store.schema import StoreObject
+from flota.rpc.auth.callers import current_caller
+from flota.specs.ownership import FINGERPRINT
 from flota.v1.objects_pb2 import Cluster, Secret, Service, ServiceHistory, Task
 
 
@@ -54,9 +57,11 @@ def shown_history(history: ServiceHistory) -> ServiceHistory:
 
 
 def shown_secret(secret: Secret) -> Secret:
-    """Without its data."""
+    """Without its data; and without the hash of it, unless the caller could read the data by mounting the secret."""
     copy = Secret(id=secret.id, meta=secret.meta)
     copy.spec.annotations.CopyFrom(secret.spec.annotations)
+    if FINGERPRINT in secret.spec.annotations.labels and not may_read_secret(current_caller(), secret):
+        del copy.spec.annotations.labels[FINGERPRINT]
     copy.spec.template_driver = secret.spec.template_driver
     return copy
 

@@ -27,8 +27,9 @@ class Secrets(ControlBase):
 
     async def ListSecrets(self, request: api.ListSecretsRequest, context: Any) -> api.ListSecretsResponse:
         """All secrets that fulfil the filters."""
-        found = matching((await self._fresh()).secrets, request.filters)
-        return api.ListSecretsResponse(secrets=map(shown_secret, found))
+        # Filtered after redaction: a filter on a hidden label would reveal it.
+        shown = map(shown_secret, (await self._fresh()).secrets)
+        return api.ListSecretsResponse(secrets=matching(shown, request.filters))
 
     async def ListConfigs(self, request: api.ListConfigsRequest, context: Any) -> api.ListConfigsResponse:
         """All configs that fulfil the filters."""

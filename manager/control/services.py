@@ -34,6 +34,7 @@ from flota.v1.control_pb2 import (
     UpdateServiceRequest,
     UpdateServiceResponse,
 )
+from flota.v1.local_pb2 import ResolveImageRequest, ResolveImageResponse
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -88,6 +89,11 @@ class Services(ControlBase):
         """Go on with a service's paused update. Raises NotFound, FailedPrecondition (there is none)."""
         changed = await self._operate(lambda tx, op: services.resume_update(tx, op, request.service_id))
         return ResumeUpdateResponse(service=shown_service(changed))
+
+    async def ResolveImage(self, request: ResolveImageRequest, context: Any) -> ResolveImageResponse:
+        """The digest of a tag, for clients on other machines. Raises InvalidArgument, and the registry's errors."""
+        await self._fresh()
+        return await self._operations.resolve_image(request.reference, request.registry_auth)
 
     async def RemoveService(self, request: RemoveServiceRequest, context: Any) -> RemoveServiceResponse:
         """Forget a service; the orchestrators then stop and delete its tasks."""

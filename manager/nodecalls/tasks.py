@@ -6,13 +6,16 @@ from typing import Any, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
+from flota.manager.access.permissions import check_stack, stack_of
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.nodecalls.finding import running_task
 from flota.manager.nodecalls.rounds import Rounds
 from flota.manager.store import Store
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import task_name
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,
@@ -58,6 +61,9 @@ class TaskCalls(tasks_pb2_grpc.TasksServicer):
     async def SignalTask(self, request: SignalTaskRequest, context: Any) -> SignalTaskResponse:
         """Raises InvalidArgument, NotFound, FailedPrecondition (it does not run), Unavailable (its node)."""
         task = await self._named(request)
+        service = self._store.services.get(task.service_id)
+        annotations = service.spec.annotations if service is not None else task.service_annotations
+        check_stack(current_caller(), stack_of(annotations), f"the task {task_name(task)}")
         return await self._nodes.ask(task.node_id, f"{_SERVICE}SignalTask", request, SignalTaskResponse)
 
     async def Top(self, request: TopRequest, context: Any) -> TopResponse:

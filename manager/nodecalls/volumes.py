@@ -2,11 +2,17 @@
 
 from typing import Any
 
+from flota.manager.access.permissions import check_stack, known_stacks
+from flota.manager.access.volume_rights import admit_volume, stack_of_volume
 from flota.manager.nodecalls.calls import NodeCalls
+from flota.manager.store import Store
+from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import InvalidArgument
+from flota.specs.ownership import STACK
 from flota.v1 import volumes_pb2_grpc
 from flota.v1.local_pb2 import (
     CreateVolumeResponse,
+    ListVolumesRequest,
     ListVolumesResponse,
     PruneVolumesResponse,
     RemoveVolumeResponse,
@@ -25,11 +31,13 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
     """Register it on a manager's servers. All calls raise InvalidArgument, NotFound and Unavailable (the node), and
     what the node's worker raises."""
 
-    def __init__(self, nodes: NodeCalls) -> None:
+    def __init__(self, store: Store, nodes: NodeCalls) -> None:
+        self._store = store
         self._nodes = nodes
 
     async def CreateVolume(self, request: CreateNodeVolumeRequest, context: Any) -> CreateVolumeResponse:
         """A volume on that node."""
+        admit_volume(self._store.trial(), current_caller(), request.request)
         return await self._nodes.ask(
             _node(request.node_id), f"{_SERVICE}CreateVolume", request.request, CreateVolumeResponse
         )
@@ -42,15 +50,32 @@ class VolumeCalls(volumes_pb2_grpc.NodeVolumesServicer):
 
     async def RemoveVolume(self, request: RemoveNodeVolumeRequest, context: Any) -> RemoveVolumeResponse:
         """One of that node."""
+        if (caller := current_caller()).stacks:
+            name, listing = request.request.name, f"{_SERVICE}ListVolumes"
+            found = await self._nodes.ask(
+                _node(request.node_id), listing, ListVolumesRequest(names=[name]), ListVolumesResponse
+            )
+            for volume in found.volumes:
+                if volume.name == name:
+                    check_stack(
+                        caller, stack_of_volume(volume, known_stacks(self._store.trial())), f"the volume {name}"
+                    )
         return await self._nodes.ask(
             _node(request.node_id), f"{_SERVICE}RemoveVolume", request.request, RemoveVolumeResponse
         )
 
     async def PruneVolumes(self, request: PruneNodeVolumesRequest, context: Any) -> PruneVolumesResponse:
-        """Those of that node that nothing uses."""
-        return await self._nodes.ask(
-            _node(request.node_id), f"{_SERVICE}PruneVolumes", request.request, PruneVolumesResponse
-        )
+        """Remove the node's unused volumes; for a stack's operator only those with the stack's label."""
+        node, asked, method = _node(request.node_id), request.request, f"{_SERVICE}PruneVolumes"
+        if not (stacks := current_caller().stacks):
+            return await self._nodes.ask(node, method, asked, PruneVolumesResponse)
+        pruned, wanted = PruneVolumesResponse(), asked.labels.get(STACK)
+        for stack in sorted(stacks & {wanted} if wanted else stacks):
+            asked.labels[STACK] = stack
+            part = await self._nodes.ask(node, method, asked, PruneVolumesResponse)
+            pruned.names.extend(part.names)
+            pruned.reclaimed_bytes += part.reclaimed_bytes
+        return pruned
 
 
 def _node(node_id: str) -> str:

@@ -3,6 +3,17 @@
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from flota.manager.access.fields import admin_fields
+from flota.manager.access.permissions import (
+    adopt,
+    check_annotations_change,
+    check_stack,
+    is_admin,
+    is_for_managers,
+    needs_role,
+    stack_of,
+)
+from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webhook
 from flota.manager.controllers.acme.facts import read
 from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.lookup import find
@@ -10,7 +21,9 @@ from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.routes import routed_with
 from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
 from flota.manager.store import Reader, Transaction, View
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, InvalidArgument
+from flota.specs.ownership import HOOK_SERVICE
 from flota.v1.front_door import CERTIFICATE, DNS, PURPOSE, USERS, is_user, users_of
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
@@ -55,6 +68,7 @@ def create_file(
     (check_file_head if head_only else check_file_spec)(kind.word, spec)
     made = kind.make(id=id or op.new_id())
     made.spec.MergeFromString(spec.SerializeToString())
+    _admit(tx, op.caller_in(tx), kind.word, made.spec, None)
     if kind.word == SECRET.word and not head_only:
         _check_purpose(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
@@ -75,6 +89,9 @@ def relabel_file(
     stored: M = find(kind.view(tx), kind.word, reference)
     name = stored.spec.annotations.name
     op.record(f"Update{kind.word.title()}", name)
+    caller = op.caller_in(tx)
+    # Before the contents are compared, which would confirm a guess.
+    _check_owner(tx, caller, kind.word, stored.spec.annotations)
     check_version(f"{kind.word} {name}", version, stored.meta.version)
     if spec.annotations.name not in ("", name) or (spec.data and spec.data != stored.spec.data):
         raise InvalidArgument(f"{kind.word} {name}: only labels can change; a new content is a new {kind.word}")
@@ -84,6 +101,7 @@ def relabel_file(
     annotations.labels.clear()
     annotations.labels.update(spec.annotations.labels)
     check_annotations(annotations)
+    _admit(tx, caller, kind.word, changed.spec, stored.spec.annotations)
     if kind.word == SECRET.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
         _check_purpose(annotations, changed.spec.data)
     if changed != stored:
@@ -96,9 +114,42 @@ def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str) -
     found: M = find(kind.view(tx), kind.word, reference)
     name = found.spec.annotations.name
     op.record(f"Remove{kind.word.title()}", name)
+    _check_owner(tx, op.caller_in(tx), kind.word, found.spec.annotations)
     users = [*tx.services.by(kind.word, found.id), *routed_with(tx.services, kind.word, found)]
     check_unused(kind.word, name, found.id, users, op.claims)
     tx.remove(found)
+
+
+def _check_owner(tx: Transaction, caller: Caller, word: str, annotations: Annotations) -> None:
+    """The stored object is the caller's to change. Raises PermissionDenied."""
+    if word == CONFIG.word and is_webhook(annotations):
+        check_webhook(tx, caller, annotations)
+    else:
+        check_stack(caller, stack_of(annotations), f"the {word} {annotations.name}")
+    _check_not_for_managers(caller, word, annotations)
+
+
+def _admit(
+    tx: Transaction, caller: Caller, word: str, spec: SecretSpec | ConfigSpec, before: Annotations | None
+) -> None:
+    """Label the object with its stack or owner, and check that the caller may store it. Raises PermissionDenied."""
+    annotations = spec.annotations
+    _check_not_for_managers(caller, word, annotations)
+    if not is_admin(caller):
+        for field in admin_fields(spec):
+            raise needs_role(caller, field)
+    if word == CONFIG.word and is_webhook(annotations):
+        admit_webhook(tx, caller, annotations)
+        if not is_admin(caller) and annotations.name != f"{annotations.labels[HOOK_SERVICE]}.hook":
+            raise needs_role(caller, "a webhook that is not named after its service")
+    else:
+        adopt(caller, word, annotations, before)
+        check_annotations_change(tx, caller, word, annotations, before)
+
+
+def _check_not_for_managers(caller: Caller, word: str, annotations: Annotations) -> None:
+    if is_for_managers(annotations) and not is_admin(caller):
+        raise needs_role(caller, f"a {word} with the label {PURPOSE}={annotations.labels[PURPOSE]}")
 
 
 def _check_purpose(annotations: Annotations, data: bytes) -> None:

@@ -1,6 +1,6 @@
 """The registry login that is stored with a service (--with-registry-auth): it goes to its own registry only."""
 
-from flota.v1.image_references import ImageReference
+from flota.specs.rules.images import same_registry
 from flota.v1.specs_pb2 import ServiceSpec
 
 
@@ -14,10 +14,3 @@ def login_for(spec: ServiceSpec, before: ServiceSpec | None) -> str:
         return container.registry_auth
     stored = before.task.container
     return stored.registry_auth if same_registry(container.image, stored.image) else ""
-
-
-def same_registry(image: str, other: str) -> bool:
-    try:
-        return ImageReference.parse(image).host.lower() == ImageReference.parse(other).host.lower()
-    except ValueError:
-        return False

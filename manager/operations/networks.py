@@ -3,6 +3,15 @@
 import ipaddress
 from collections.abc import Iterable
 
+from flota.manager.access.fields import admin_fields
+from flota.manager.access.permissions import (
+    adopt,
+    check_annotations_change,
+    check_stack,
+    is_admin,
+    needs_role,
+    stack_of,
+)
 from flota.manager.bootstrap import DEFAULT_NETWORK
 from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.lookup import find
@@ -10,6 +19,7 @@ from flota.manager.operations.operation import Operation
 from flota.manager.operations.references import publishes
 from flota.manager.operations.rules import check_network
 from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.v1.network_options import PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network
@@ -31,6 +41,10 @@ def create_network(tx: Transaction, op: Operation, spec: NetworkSpec, id: str = 
     network.spec.driver.name = spec.driver.name or "overlay"
     if (cluster := next(iter(tx.clusters), None)) is not None:
         apply_default(network.spec, cluster.spec)
+    caller = op.caller_in(tx)
+    adopt(caller, "network", network.spec.annotations)
+    check_annotations_change(tx, caller, "network", network.spec.annotations, None)
+    _check_role(caller, network.spec)
     if (holder := tx.networks.by_name(name)) is not None:
         raise AlreadyExists(f"network name {name!r} is taken by network {holder.id}")
     _check_single_ingress(spec, tx.networks)
@@ -47,6 +61,9 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
     network = find(tx.networks, "network", reference)
     name = network.spec.annotations.name
     op.record("RemoveNetwork", name)
+    caller = op.caller_in(tx)
+    check_stack(caller, stack_of(network.spec.annotations), f"the network {name}")
+    _check_role(caller, network.spec)
     if name == DEFAULT_NETWORK:
         raise FailedPrecondition(f"network {name} is the default network: it cannot be removed")
     if network.spec.ingress:
@@ -61,6 +78,18 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
             f"network {name} is in use by {count} not stopped yet, for example {task_name(tasks[0])}"
         )
     tx.remove(network)
+
+
+def _check_role(caller: Caller, spec: NetworkSpec) -> None:
+    """Networks that reach into the nodes are created and removed by admins. Raises PermissionDenied."""
+    if is_admin(caller):
+        return
+    if spec.driver.name not in ("", "overlay"):
+        raise needs_role(caller, f"a network with the driver {spec.driver.name}")
+    if spec.ingress:
+        raise needs_role(caller, "the ingress network")
+    for field in admin_fields(spec):
+        raise needs_role(caller, field)
 
 
 def _check_single_ingress(spec: NetworkSpec, networks: Iterable[Network]) -> None:

@@ -10,12 +10,15 @@ from flota.manager.access.audit import Action, Audit
 from flota.manager.access.owners import current_rights
 from flota.manager.clock import Clock
 from flota.manager.operations.claims import Claim, Claims
-from flota.manager.operations.pins import Registry, pin_all
+from flota.manager.operations.pins import Registry, pin_all, resolve
+from flota.manager.operations.registries import check_allowed
+from flota.manager.operations.rules import check_image
 from flota.manager.operations.signatures import Proofs, Unproven, prove
 from flota.manager.store import Conflict, NameTaken, Store, Transaction, TransactionTooLarge
 from flota.rpc.auth.callers import Caller
-from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, OutOfSequence, TurnedAway
+from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, OutOfSequence, TurnedAway, Unsupported
 from flota.v1.ids import new_id
+from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Version
 
@@ -38,6 +41,14 @@ class Operations:
         """An operation for `caller`. Objects that it refers to cannot be removed until the block ends."""
         with self.claims.open() as claim:
             yield Operation(self, caller, claim)
+
+    async def resolve_image(self, image: str, login: str) -> ResolveImageResponse:
+        """Ask an allowed registry for an image's digest. Raises InvalidArgument, and the registry's errors."""
+        check_image(image)
+        check_allowed(self.store.trial(), image)
+        if self.registry is None:
+            raise Unsupported("this manager cannot ask registries")
+        return await resolve(self.registry, image, login)
 
 
 class Operation:

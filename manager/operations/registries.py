@@ -12,15 +12,18 @@ _SHOWN = 5
 
 def check_registry_allowed(tx: Transaction, spec: ServiceSpec, before: ServiceSpec | None = None) -> None:
     """Raises InvalidArgument. Images that a service had `before` may stay, so that it can be scaled and mended."""
-    cluster = next(iter(tx.clusters), None)
-    allowed = cluster.spec.allowed_registries if cluster is not None else []
     known = _images(before) if before is not None else ()
-    for image in _images(spec) if allowed else ():
-        if image not in known and not comes_from(image, allowed):
-            more = f" and {len(allowed) - _SHOWN} more" if len(allowed) > _SHOWN else ""
-            raise InvalidArgument.of(
-                "image", image, f"this swarm allows images from {', '.join(allowed[:_SHOWN])}{more}"
-            )
+    for image in _images(spec):
+        if image not in known:
+            check_allowed(tx, image)
+
+
+def check_allowed(tx: Transaction, image: str) -> None:
+    """Raises InvalidArgument."""
+    if not is_allowed(tx, image):
+        allowed = next(iter(tx.clusters)).spec.allowed_registries
+        more = f" and {len(allowed) - _SHOWN} more" if len(allowed) > _SHOWN else ""
+        raise InvalidArgument.of("image", image, f"this swarm allows images from {', '.join(allowed[:_SHOWN])}{more}")
 
 
 def is_allowed(tx: Transaction, image: str) -> bool:

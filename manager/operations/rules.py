@@ -6,7 +6,7 @@ from typing import ParamSpec
 
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.errors import NotSupported, SpecError
-from flota.specs.rules import cluster, container, files, names, network, service
+from flota.specs.rules import cluster, container, files, images, names, network, service
 
 P = ParamSpec("P")
 
@@ -29,5 +29,6 @@ check_cluster_spec = _refusing(cluster.check_cluster_spec)
 check_file_head = _refusing(files.check_file_head)
 check_file_spec = _refusing(files.check_file_spec)
 check_files = _refusing(container.check_files)
+check_image = _refusing(images.check_image)
 check_network = _refusing(network.check_network)
 check_service = _refusing(service.check_service)

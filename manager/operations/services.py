@@ -1,11 +1,17 @@
 """Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
 
+from flota.manager.access.fields import first_difference
+from flota.manager.access.permissions import adopt, check_stack, stack_of
+from flota.manager.access.service_rights import check_service_change, may_change_service
+from flota.manager.access.traffic_rights import check_cluster_stays_reachable
+from flota.manager.access.volume_rights import label_new_volumes
+from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
 from flota.manager.operations.admission import check_known_to_all, check_ports_free
 from flota.manager.operations.logins import login_for
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
-from flota.manager.operations.references import require_ingress, resolve
+from flota.manager.operations.references import resolve
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
 from flota.manager.operations.routes import check_routes_free
@@ -15,6 +21,7 @@ from flota.manager.orchestrator import update_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import mode_of, with_defaults
+from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.service_tasks import is_outdated
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
@@ -43,7 +50,7 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
     if (holder := tx.services.by_name(name)) is not None:
         raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}")
     service = Service(id=id or op.new_id(), spec=with_defaults(asked))
-    resolve(tx, service.spec, op.claim)
+    _complete(tx, op, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
     if mode_of(service.spec) in _JOBS:
@@ -72,7 +79,7 @@ def update_service(
     changed.CopyFrom(stored)
     changed.spec.CopyFrom(with_defaults(spec))
     changed.spec.task.container.registry_auth = login_for(spec, stored.spec)
-    resolve(tx, changed.spec, op.claim)
+    _complete(tx, op, changed.spec, stored.spec)
     if changed.spec != stored.spec:
         _admit(tx, op, changed, stored)
     # Compared again: pinning a signed image may have led to the stored spec.
@@ -80,7 +87,7 @@ def update_service(
         return stored
     changed = _with_update_status(changed, stored, op.now())
     if changed.spec != stored.spec:
-        _begin_update(op, changed, stored)
+        _begin_update(tx, op, changed, stored)
         record(tx, stored, "created", seconds(stored.meta.created_at))
         record(tx, changed, "updated", op.now())
     tx.update(changed)
@@ -134,16 +141,27 @@ def resume_update(tx: Transaction, op: Operation, reference: str) -> Service:
     return changed
 
 
-def _begin_update(op: Operation, changed: Service, stored: Service) -> None:
+def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Service) -> None:
     # A sleeping service wakes, so that the user sees at once whether the change works.
     changed.ClearField("asleep_since")
-    if not (stored.HasField("previous_spec") and stored.update_status.state in _NOT_COMPLETED):
-        # Otherwise the target of a rollback stays the newest spec that completed.
+    if not _keeps_rollback_target(tx, op, changed.spec, stored):
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
     changed.spec_version.index = op.next_version()
     if mode_of(changed.spec) in _JOBS and changed.spec.task != stored.spec.task:
         _begin_run(changed, op.now())
+
+
+def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, stored: Service) -> bool:
+    """Whether the previous spec stays the target of a rollback: it does while the stored one has not completed.
+
+    A failed update rolls back by itself, so a caller who could make it fail needs the right to that target.
+    """
+    if not stored.HasField("previous_spec") or stored.update_status.state not in _NOT_COMPLETED:
+        return False
+    if spec.update == stored.spec.update and not first_difference(spec, stored.spec):
+        return True
+    return may_change_service(tx, op.caller_in(tx), stored.previous_spec, stored.spec)
 
 
 def roll_back_service(
@@ -162,8 +180,13 @@ def roll_back_service(
         go_to(changed, stored.previous_spec, stored.previous_spec_version)
     else:
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
-    require_ingress(tx, changed.spec, op.claim)
+    earlier = changed.spec.SerializeToString(deterministic=True)
+    _complete(tx, op, changed.spec, stored.spec)
     _admit(tx, op, changed, stored)
+    if changed.spec.SerializeToString(deterministic=True) != earlier:
+        # A secret was created anew under its name, say: tasks that are left of that revision are not current.
+        changed.spec_version.index = op.next_version()
+        record(tx, changed, "updated", op.now())
     _begin_rollback(op, changed, stored, revision)
     tx.update(changed)
     return changed
@@ -188,23 +211,37 @@ def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: 
 
 
 def remove_service(tx: Transaction, op: Operation, reference: str) -> None:
-    """Remove a service and its history; the orchestrators then stop its tasks. Raises NotFound, PermissionDenied."""
+    """Remove a service, its history and webhook; its tasks are then stopped. Raises NotFound, PermissionDenied."""
     service = _stored(tx, op, "RemoveService", reference)
     tx.remove(service)
+    remove_webhooks(tx, HOOK_SERVICE, service.id)
     if (history := tx.histories.get(service.id)) is not None:
         tx.remove(history)
 
 
 def _stored(tx: Transaction, op: Operation, call: str, reference: str) -> Service:
-    """The service that `call` is about to change."""
+    """The service that `call` is about to change. Raises NotFound, PermissionDenied."""
     service = find(tx.services, "service", reference)
-    op.record(call, service.spec.annotations.name)
+    annotations = service.spec.annotations
+    op.record(call, annotations.name)
+    check_stack(op.caller_in(tx), stack_of(annotations), f"the service {annotations.name}")
     return service
+
+
+def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """Make `spec` what will be stored: references become ids, and a stack's operator gets the stack's label."""
+    caller = op.caller_in(tx)
+    adopt(caller, "service", spec.annotations, before.annotations if before is not None else None)
+    resolve(tx, spec, op.claim)
+    if caller.stacks:
+        label_new_volumes(tx, caller, spec, before)
 
 
 def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
     """Every check on a resolved spec, however it came about. Images that need a signature are pinned."""
     spec, before = service.spec, stored.spec if stored is not None else None
+    check_service_change(tx, op.caller_in(tx), spec, before)
+    check_cluster_stays_reachable(tx, spec, before)
     check_registry_allowed(tx, spec, before)
     check_signed(tx, spec, op.proofs, before)
     _check_no_cycle(tx, spec)

@@ -1,4 +1,4 @@
-"""Checks signatures of images, if the cluster's spec requires them: when a service is created or changes its image.
+"""Checks signatures of images, if the cluster's spec requires them: for every image that a service gets.
 
 The format is cosign's for keys (github.com/sigstore/cosign, specs/SIGNATURE_SPEC.md): what is signed is a small JSON
 document that names the digest of an image. A node fetches it from the registry, and need not be trusted for that:
@@ -17,10 +17,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
-from flota.specs.rules.images import comes_from
+from flota.specs.rules.images import comes_from, same_registry
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetSignaturesResponse
 from flota.v1.specs_pb2 import ClusterSpec, RequiredSignature, ServiceSpec
+from flota.v1.types_pb2 import Mount
 
 _Key = ec.EllipticCurvePublicKey | rsa.RSAPublicKey | ed25519.Ed25519PublicKey
 # Asks for the signatures of an image, with the credentials for its registry.
@@ -48,19 +49,29 @@ class Unproven(FailedPrecondition):
 
 
 def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: ServiceSpec | None = None) -> None:
-    """Pin an image that needs a signature to what was proved to have one. Raises Unproven.
+    """Pin each image that needs a signature, mounted ones too, to the digest that has one. Raises Unproven.
 
-    The image that a service had `before` may stay, so that it can be scaled and mended.
+    Images that a service had `before` may stay where they are, so that it can be scaled and repaired.
     """
     cluster, container = next(iter(tx.clusters), None), spec.task.container
-    if cluster is None or (before is not None and before.task.container.image == container.image):
+    if cluster is None or not cluster.spec.required_signatures:
         return
-    if not (keys := _keys_for(container.image, cluster.spec.required_signatures)):
-        return
-    wanted = Wanted(container.image, keys)
-    if wanted not in proofs:
-        raise Unproven(wanted, container.registry_auth)
-    container.image = proofs[wanted]
+    old = (before or ServiceSpec()).task.container
+
+    def signed(image: str) -> str:
+        if not (keys := _keys_for(image, cluster.spec.required_signatures)):
+            return image
+        wanted = Wanted(image, keys)
+        if wanted not in proofs:
+            raise Unproven(wanted, container.registry_auth if same_registry(image, container.image) else "")
+        return proofs[wanted]
+
+    if container.image != old.image:
+        container.image = signed(container.image)
+    mounted = {mount.source for mount in old.mounts if mount.type == Mount.TYPE_IMAGE}
+    for mount in container.mounts:
+        if mount.type == Mount.TYPE_IMAGE and mount.source not in mounted:
+            mount.source = signed(mount.source)
 
 
 def _keys_for(image: str, required: Iterable[RequiredSignature]) -> tuple[bytes, ...]:

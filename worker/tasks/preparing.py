@@ -1,5 +1,6 @@
 """Prepares a task until its program can be started: image, secrets, networks, container."""
 
+from flota.specs.rules.images import same_registry
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.types_pb2 import Mount
@@ -26,10 +27,15 @@ async def prepare(task: Task, parts: TaskDependencies) -> PreparedTask:
         # Credentials in the spec may have expired.
         return await parts.credentials(task.id) or container.registry_auth
 
+    async def no_credentials() -> str:
+        return ""
+
     image = await parts.images.provide(container.image, credentials)
     parts.images.hold(task.id, image.id)
     mounted = {
-        mount.source: await parts.images.provide(mount.source, credentials)
+        mount.source: await parts.images.provide(
+            mount.source, credentials if same_registry(mount.source, container.image) else no_credentials
+        )
         for mount in container.mounts
         if mount.type == Mount.TYPE_IMAGE
     }

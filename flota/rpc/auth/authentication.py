@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
-from flota.rpc.auth.callers import Caller, Trust
+from flota.rpc.auth.callers import Caller, Trust, UserRemoved
 from flota.rpc.auth.identity import USER_OU, role_of_unit
 from flota.rpc.errors import PermissionDenied, Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
@@ -99,7 +99,7 @@ def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
     if caller.kind == Kind.CALLER_USER:
         user = trust.users.get(caller.user)
         if user is None or user.serial != caller.serial:
-            raise PermissionDenied(f"user {caller.user} was removed, or has another certificate now")
+            raise UserRemoved(caller)
         return replace(caller, user_role=user.role, stacks=frozenset(user.stacks)), False
     if caller.node_id in trust.removed_nodes:
         raise PermissionDenied(f"node {caller.node_id} was removed from this cluster")

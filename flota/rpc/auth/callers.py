@@ -7,11 +7,11 @@ identifies the node, and the cluster gives its current role (authentication.py).
 import datetime
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 from urllib.parse import unquote
 
-from flota.rpc.errors import Unauthenticated
+from flota.rpc.errors import PermissionDenied, Unauthenticated
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole
 from flota.v1.users_pb2 import User, UserRole
@@ -58,6 +58,14 @@ class Caller:
             return cls(Kind.ValueType(int(kind)), node_id, role_, "".join(rest), user=user, serial=serial)
         except ValueError:
             raise Unauthenticated(f"malformed forwarded caller {text!r}") from None
+
+
+class UserRemoved(PermissionDenied):
+    """The cluster has signed the certificate, but has no such user any longer. `caller` is that user without a role."""
+
+    def __init__(self, caller: Caller) -> None:
+        super().__init__(f"user {caller.user} was removed, or has another certificate now")
+        self.caller = replace(caller, user_role=UserRole.USER_ROLE_UNSPECIFIED, stacks=frozenset())
 
 
 LOCAL = Caller(Kind.CALLER_LOCAL)

@@ -1,35 +1,27 @@
-"""Authorization of remote users: the table of roles, and what an operator may not put into a service.
+"""Authorization of remote users: the role that each method needs.
 
 Nodes have their rights from the contract (contract.py). A user's role comes from the cluster, at every call; methods
-that are not listed here are closed to all users.
+that are not listed here are closed to all users. What a request may contain, and whether its object is of the user's
+stack, is checked by its handler (manager/access/, manager/operations/).
 """
 
 from collections.abc import Mapping
-from typing import Any
 
-from google.protobuf.message import Message
-
-from flota.rpc.auth.callers import Caller
+from flota.rpc.auth.callers import Caller, UserRemoved
 from flota.rpc.contract import Method
 from flota.rpc.errors import PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.auth_pb2 import hold
-from flota.v1.control_pb2 import CreateNetworkRequest, CreateServiceRequest, UpdateServiceRequest
-from flota.v1.network_options import HOST
-from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Mount
 from flota.v1.users_pb2 import UserRole
-from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
 
-# Mounts that reach nothing of a node but what containers made.
-_HARMLESS = (Mount.TYPE_VOLUME, Mount.TYPE_TMPFS, Mount.TYPE_IMAGE)
 _VIEWER = """
 Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetService Control/ListServices
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
+# The handler of each must check the stacks of its caller: manager/access/permissions.py.
 _OPERATOR = """
+Control/ResolveImage
 Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
 Control/PauseUpdate Control/ResumeUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
@@ -111,6 +103,8 @@ def check_call_here(path: str, caller: Caller) -> None:
 
 
 def _check_rights(table: "Mapping[str, UserRole.ValueType]", path: str, caller: Caller) -> None:
+    if not caller.user_role:
+        raise UserRemoved(caller)
     needed = table.get(path)
     if needed is None:
         raise PermissionDenied(f"{path} is for this cluster's own machines: run it on one of them")
@@ -119,33 +113,3 @@ def _check_rights(table: "Mapping[str, UserRole.ValueType]", path: str, caller: 
             f"user {caller.user} is {role_word(caller.user_role)}: {path.rpartition('/')[2]} needs the role "
             f"{role_word(needed)}"
         )
-
-
-def check_request(caller: Caller, request: Message) -> None:
-    """Raises PermissionDenied when an operator asks for what gives a container, or its maker, a hold on a node."""
-    if caller.kind != Kind.CALLER_USER or caller.user_role >= UserRole.USER_ROLE_ADMIN:
-        return
-    if held := _hold(request):
-        raise PermissionDenied(f"user {caller.user} is {role_word(caller.user_role)}: {held} needs the role admin")
-
-
-def _hold(request: Any) -> str:
-    if isinstance(request, CreateServiceRequest | UpdateServiceRequest):
-        return _hold_of(request.spec)
-    if isinstance(request, CreateNodeVolumeRequest) and request.request.driver.options:
-        return "a volume with driver options"
-    if isinstance(request, CreateNetworkRequest) and request.spec.driver.name not in ("", "overlay"):
-        return f"a network with the driver {request.spec.driver.name}"
-    return ""
-
-
-def _hold_of(spec: ServiceSpec) -> str:
-    """What of a service reaches out of its containers; empty when nothing does."""
-    container = spec.task.container
-    found = {
-        "a bind mount": any(mount.type not in _HARMLESS for mount in container.mounts),
-        "a volume with driver options": any(mount.volume_driver.options for mount in container.mounts),
-        "the host's network": any(HOST in (one.target,) for one in spec.task.networks),
-        **{field.GetOptions().Extensions[hold]: True for field, _ in container.ListFields()},
-    }
-    return next((words for words, there in found.items() if words and there), "")

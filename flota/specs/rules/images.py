@@ -36,6 +36,14 @@ def comes_from(image: str, registries: Iterable[str]) -> bool:
     return any(f"{name}/".startswith(f"{_beginning(registry)}/") for registry in registries)
 
 
+def same_registry(image: str, other: str) -> bool:
+    """Whether a login for one image may be sent for the other."""
+    try:
+        return ImageReference.parse(image).host.lower() == ImageReference.parse(other).host.lower()
+    except ValueError:
+        return False
+
+
 def _beginning(registry: str) -> str:
     """The prefix of full image names in a registry. Raises ValueError."""
     # Parsed like an image's name, so that both are normalized alike; Docker Hub's names have at least two parts.

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from flota.v1 import control_pb2 as flota_dot_v1_dot_control__pb2
+from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import store_pb2 as flota_dot_v1_dot_store__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -99,6 +100,11 @@ class ControlStub:
                 '/flota.v1.Control/ResumeUpdate',
                 request_serializer=flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ResumeUpdateResponse.FromString,
+                _registered_method=True)
+        self.ResolveImage = channel.unary_unary(
+                '/flota.v1.Control/ResolveImage',
+                request_serializer=flota_dot_v1_dot_local__pb2.ResolveImageRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.ResolveImageResponse.FromString,
                 _registered_method=True)
         self.RemoveService = channel.unary_unary(
                 '/flota.v1.Control/RemoveService',
@@ -310,6 +316,13 @@ class ControlServicer:
 
     def ResumeUpdate(self, request, context):
         """Goes on with an update that a user or a failure has paused.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResolveImage(self, request, context):
+        """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -540,6 +553,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ResumeUpdate,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ResumeUpdateResponse.SerializeToString,
+            ),
+            'ResolveImage': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveImage,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.ResolveImageRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.ResolveImageResponse.SerializeToString,
             ),
             'RemoveService': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveService,
@@ -1023,6 +1041,33 @@ class Control:
             '/flota.v1.Control/ResumeUpdate',
             flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ResumeUpdateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveImage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ResolveImage',
+            flota_dot_v1_dot_local__pb2.ResolveImageRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.ResolveImageResponse.FromString,
             options,
             channel_credentials,
             insecure,

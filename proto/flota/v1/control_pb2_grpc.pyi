@@ -5,6 +5,7 @@ What people and tools ask of the cluster. Every update names the version it rest
 
 from collections import abc as _abc
 from flota.v1 import control_pb2 as _control_pb2
+from flota.v1 import local_pb2 as _local_pb2
 from flota.v1 import store_pb2 as _store_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -47,6 +48,8 @@ class ControlStub:
     """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
     ResumeUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.ResumeUpdateRequest, _control_pb2.ResumeUpdateResponse]
     """Goes on with an update that a user or a failure has paused."""
+    ResolveImage: _grpc.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]
+    """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
@@ -94,6 +97,8 @@ class ControlAsyncStub(ControlStub):
     """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
     ResumeUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.ResumeUpdateRequest, _control_pb2.ResumeUpdateResponse]  # type: ignore[assignment]
     """Goes on with an update that a user or a failure has paused."""
+    ResolveImage: _aio.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]  # type: ignore[assignment]
+    """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
@@ -216,6 +221,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ResumeUpdateResponse, _abc.Awaitable[_control_pb2.ResumeUpdateResponse]]:
         """Goes on with an update that a user or a failure has paused."""
+
+    @_abc_1.abstractmethod
+    def ResolveImage(
+        self,
+        request: _local_pb2.ResolveImageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.ResolveImageResponse, _abc.Awaitable[_local_pb2.ResolveImageResponse]]:
+        """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
 
     @_abc_1.abstractmethod
     def RemoveService(

@@ -8,7 +8,7 @@ import pytest
 from flota.lab import Lab
 from tests.cluster.waiting import wait_until
 
-REFUSED = (("CreateService", "a bind mount"), ("RemoveNode", "RemoveNode"))
+REFUSED = (("CreateService bound", "a bind mount"), ("RemoveNode m1", "RemoveNode"))
 
 
 def test_a_person_does_what_the_role_allows_through_every_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
@@ -27,7 +27,9 @@ def test_a_person_does_what_the_role_allows_through_every_manager(make_lab: Call
         name = f"by-{manager}"
         created = ask(manager, "service", "create", "-d", "--name", name, "--replicas=0", "busybox", "true")
         assert name in ask(manager, "service", "ls", "--format", "{{.Name}}"), created
-        bound = ask(manager, "service", "create", "--mount=type=bind,src=/,dst=/host", "busybox", "true")
+        bound = ask(
+            manager, "service", "create", "--name=bound", "--mount=type=bind,src=/,dst=/host", "busybox", "true"
+        )
         assert "user ann is operator: a bind mount needs the role admin" in bound
         assert "RemoveNode needs the role admin" in ask(manager, "node", "rm", "--force", "m1")
 
@@ -36,8 +38,7 @@ def test_a_person_does_what_the_role_allows_through_every_manager(make_lab: Call
         return {line.partition("needs")[0] for line in lines}
 
     wanted = {f"CreateService by-{manager}: done" for manager in ("m1", "m2", "m3")}
-    # Of a call that the role does not allow, nobody reads what it was about.
-    wanted |= {f"{call} : user ann is operator: {what} " for call, what in REFUSED}
+    wanted |= {f"{call}: user ann is operator: {what} " for call, what in REFUSED}
     try:
         wait_until(lambda: wanted <= recorded(), "calls in the audit log", 20, 0.2)
     except AssertionError:
@@ -45,25 +46,3 @@ def test_a_person_does_what_the_role_allows_through_every_manager(make_lab: Call
     m1.flota("user", "rm", "ann")
     for manager in ("m1", "m2", "m3"):
         wait_until(lambda one=manager: "user ann was removed" in ask(one, "service", "ls"), f"{manager} knows", 10)
-
-
-def test_an_operator_of_one_stack_cannot_use_or_remove_another_stacks_objects(
-    make_lab: Callable[..., Lab], tmp_path: Path
-) -> None:
-    m1 = make_lab(managers=1).nodes["m1"]
-    m1.flota("user", "create", "ann", str(tmp_path / "ann"), "--role", "operator", "--stack", "shop")
-    (tmp_path / "bank.yml").write_text(
-        "services: {web: {image: busybox, secrets: [password], deploy: {replicas: 0}}}\n"
-        "secrets: {password: {content: x}}\n"
-    )
-    m1.flota("stack", "deploy", "-d", "-c", str(tmp_path / "bank.yml"), "bank")
-    remote = ["env", f"FLOTA_CERT_PATH={tmp_path / 'ann'}", "flota", "--host", f"tcp://{m1.address}"]
-    create = ["service", "create", "-d", "--replicas=0", "--label", "com.docker.stack.namespace=shop"]
-
-    for command in (
-        [*create, "--secret", "bank_password", "busybox"],
-        [*create, "--network", "bank_default", "busybox"],
-        ["service", "rm", "bank_web"],
-    ):
-        assert "is of the stack bank" in m1.exec([*remote, *command], check=False).stderr
-    assert m1.flota("service", "ls", "--format", "{{.Name}}").split() == ["bank_web"]

@@ -122,3 +122,19 @@ async def test_what_is_no_key(cluster: Cluster) -> None:
         await require(cluster, example_com=b"x" * LARGEST_KEY)
     with refused(InvalidArgument, f"invalid size of a key {LARGEST_KEY + 1}: …"):
         await require(cluster, example_com=b"x" * (LARGEST_KEY + 1))
+
+
+async def test_a_mounted_image_needs_a_signature_too(cluster: Cluster, registry: Registry) -> None:
+    key = SigningKey()
+    await require(cluster, example_com=key.public)
+
+    def mounting(spec) -> None:
+        spec.task.container.registry_auth = "for-the-hub"
+        spec.task.container.mounts.add(type="TYPE_IMAGE", source="example.com/app", target="/app")
+
+    with pytest.raises(InvalidArgument, match=r"invalid image 'example.com/app': it has no signature"):
+        await create_service(cluster, "web", mounting)
+    registry.signed[ONE] = [key.sign(ONE)]
+    web = await create_service(cluster, "web", mounting)
+    assert web.spec.task.container.mounts[0].source == f"example.com/app:latest@{ONE}"
+    assert {login for _, login in registry.asked} == {""}

@@ -1,16 +1,13 @@
-"""What people may ask from other machines: every call has its place, and no operator gets a hold on a node."""
+"""What people may ask from other machines: every call has its role."""
 
 import pytest
-from google.protobuf import text_format
 
 from flota.rpc.auth.callers import Caller
-from flota.rpc.auth.rights import NEEDED, NEEDED_HERE, check_call, check_request
+from flota.rpc.auth.rights import NEEDED, NEEDED_HERE, check_call
 from flota.rpc.contract import methods
 from flota.rpc.errors import PermissionDenied
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.control_pb2 import CreateNetworkRequest, CreateServiceRequest, UpdateServiceRequest
 from flota.v1.users_pb2 import UserRole
-from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
 
 VIEWER, OPERATOR, ADMIN = UserRole.USER_ROLE_VIEWER, UserRole.USER_ROLE_OPERATOR, UserRole.USER_ROLE_ADMIN
 
@@ -38,7 +35,9 @@ def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() 
 
 def test_a_role_has_what_smaller_ones_have() -> None:
     for path, needed in NEEDED.items():
-        for role in (UserRole.USER_ROLE_UNSPECIFIED, VIEWER, OPERATOR, ADMIN):
+        with pytest.raises(PermissionDenied, match=r"^user ann was removed"):
+            check_call(methods()[path], user(UserRole.USER_ROLE_UNSPECIFIED))
+        for role in (VIEWER, OPERATOR, ADMIN):
             if role >= needed:
                 check_call(methods()[path], user(role))
             else:
@@ -48,40 +47,3 @@ def test_a_role_has_what_smaller_ones_have() -> None:
         if path in methods():
             with pytest.raises(PermissionDenied, match="is for this cluster's own machines"):
                 check_call(methods()[path], user(ADMIN))
-
-
-@pytest.mark.parametrize(
-    ("request_type", "text", "held"),
-    [
-        (CreateServiceRequest, 'spec { task { container { image: "web" } } }', ""),
-        (
-            CreateServiceRequest,
-            'spec { task { container { mounts { type: TYPE_BIND source: "/" } } } }',
-            "a bind mount",
-        ),
-        (UpdateServiceRequest, 'spec { task { container { capability_add: "SYS_ADMIN" } } }', "a capability"),
-        (UpdateServiceRequest, 'spec { task { networks { target: "host" } } }', "the host's network"),
-        (CreateServiceRequest, 'spec { task { container { devices { source: "/dev/sda" } } } }', "a device"),
-        (CreateServiceRequest, "spec { task { container { privileged: true } } }", "a privileged container"),
-        (CreateServiceRequest, 'spec { task { container { pid: "host" } } }', "the node's processes"),
-        (CreateServiceRequest, 'spec { task { container { ipc: "host" } } }', "the node's shared memory"),
-        (CreateServiceRequest, 'spec { task { container { uts: "host" } } }', "the node's hostname"),
-        (CreateServiceRequest, "spec { task { container { seccomp_unconfined: true } } }", "another seccomp profile"),
-        (
-            CreateServiceRequest,
-            'spec { task { container { mounts { type: TYPE_VOLUME volume_driver { options { key: "o" } } } } } }',
-            "a volume with driver options",
-        ),
-        (CreateNodeVolumeRequest, 'request { driver { options { key: "device" } } }', "a volume with driver options"),
-        (CreateNetworkRequest, 'spec { driver { name: "macvlan" } }', "a network with the driver macvlan"),
-    ],
-)
-def test_only_an_admin_gives_a_container_a_hold_on_its_node(request_type: type, text: str, held: str) -> None:
-    request = text_format.Parse(text, request_type())
-    check_request(user(ADMIN), request)
-    check_request(Caller(Kind.CALLER_LOCAL), request)
-    if not held:
-        check_request(user(OPERATOR), request)
-        return
-    with pytest.raises(PermissionDenied, match=f"^user ann is operator: {held} needs the role admin$"):
-        check_request(user(OPERATOR), request)

@@ -1,0 +1,13 @@
+"""Labels that say whose an object is, who else may use it, and which labels are confidential."""
+
+STACK = "com.docker.stack.namespace"
+# Names of stacks, separated by commas, or `*` for all. Only admins set it.
+SHARED = "flota.shared-with"
+# A salted hash of a secret's content, written by `stack deploy`.
+FINGERPRINT = "flota.stack.fingerprint"
+
+# A webhook is a config whose record label (flota.v1.stack_records) has this value.
+HOOK = "hook"
+HOOK_SERVICE = "flota.dashboard.service"
+# The user whose rights a webhook has, and that user's certificate. The managers set both; root's webhooks have neither.
+HOOK_USER, HOOK_SERIAL = "flota.dashboard.user", "flota.dashboard.serial"

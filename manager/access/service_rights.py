@@ -1,0 +1,82 @@
+"""Judges the change from a service's stored spec to its new, resolved one.
+
+A service with a hold on a node (holds.py) can be scaled, restarted and stopped by operators, but what runs with the
+hold is the admin's. Objects of other stacks that a service has already may stay; new ones must be shared.
+"""
+
+from collections.abc import Iterator
+
+from flota.manager.access import traffic_rights, volume_rights
+from flota.manager.access.fields import first_difference
+from flota.manager.access.holds import holds
+from flota.manager.access.permissions import (
+    check_annotations_change,
+    is_admin,
+    may_use,
+    needs_role,
+    not_own,
+    sharing_advice,
+    stack_of,
+)
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import PermissionDenied
+from flota.v1.objects_pb2 import Config, Network, Secret
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+def check_service_change(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """Raises PermissionDenied. `before` is None for a new service."""
+    if is_admin(caller):
+        return
+    check_annotations_change(tx, caller, "service", spec.annotations, before.annotations if before else None)
+    difference = first_difference(spec, before) if before is not None else ""
+    if before is not None and not difference:
+        return
+    _check_holds(tx, caller, spec, before, difference)
+    traffic_rights.check_ports(tx, caller, spec, before)
+    if caller.stacks:
+        _check_references(tx, caller, spec, before)
+        volume_rights.check_mounts(tx, caller, spec, before)
+        traffic_rights.check_routes(tx, caller, spec, before)
+        traffic_rights.check_aliases(tx, caller, spec, before)
+
+
+def may_change_service(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec) -> bool:
+    try:
+        check_service_change(tx, caller, spec, before)
+    except PermissionDenied:
+        return False
+    return True
+
+
+def _check_holds(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, changed: str) -> None:
+    found = list(holds(tx, caller, spec))
+    if not found:
+        return
+    had = set(holds(tx, caller, before)) if before is not None else set()
+    if added := [hold for hold in found if hold not in had]:
+        raise needs_role(caller, added[0])
+    raise needs_role(caller, f"service {spec.annotations.name} has {found[0].rstrip(',')}, so a change of {changed}")
+
+
+def _check_references(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    kept = {thing.id for _, thing in _references(tx, before)} if before is not None else set()
+    for word, thing in _references(tx, spec):
+        annotations = thing.spec.annotations
+        # Networks of no stack, such as the default one, are for everybody.
+        common = word == "network" and not stack_of(annotations)
+        if thing.id not in kept and not common and not may_use(caller, annotations):
+            raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), sharing_advice(caller))
+
+
+def _references(tx: Transaction, spec: ServiceSpec) -> Iterator[tuple[str, Secret | Config | Network]]:
+    container = spec.task.container
+    found: list[tuple[str, Secret | Config | Network | None]] = [
+        *(("secret", tx.secrets.get(one.secret_id)) for one in container.secrets),
+        *(("config", tx.configs.get(one.config_id)) for one in container.configs),
+        *(("network", tx.networks.get(one.target)) for one in spec.task.networks),
+        *(("secret", tx.secrets.by_name(route.users_secret)) for route in spec.routes if route.users_secret),
+        *(("config", tx.configs.by_name(route.error_page)) for route in spec.routes if route.error_page),
+    ]
+    return ((word, thing) for word, thing in found if thing is not None)

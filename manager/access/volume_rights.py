@@ -1,0 +1,162 @@
+"""Whose a named volume is. Volumes are no objects of the store: nodes report theirs, and services name them.
+
+A volume belongs to the stack in its label; without one, to the stack whose name it begins with (`shop_data`); else to
+the stacks of the services that mount it. A name that nobody has is free, and becomes its first user's.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from flota.manager.access.permissions import (
+    check_labels_kept,
+    is_admin,
+    is_shared_with,
+    known_stacks,
+    needs_role,
+    not_own,
+    own_stack_for,
+    sharing_advice,
+    stack_by_prefix,
+    stack_of,
+)
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import PermissionDenied
+from flota.specs.ownership import STACK
+from flota.specs.rules.mounts import TEMPLATE
+from flota.v1.local_pb2 import CreateVolumeRequest
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Mount, Volume
+
+
+class _Name(NamedTuple):
+    """A volume's name, or its beginning when a template follows: that may expand to anything."""
+
+    text: str
+    is_prefix: bool = False
+
+    def overlaps(self, other: "_Name") -> bool:
+        return (
+            self.text == other.text
+            or (self.is_prefix and other.text.startswith(self.text))
+            or (other.is_prefix and self.text.startswith(other.text))
+        )
+
+
+class _Use(NamedTuple):
+    """A volume on a node, or a mount of a service of `service_stack`."""
+
+    name: str
+    labels: Mapping[str, str]
+    options: Mapping[str, str]
+    service_stack: str | None = None
+
+
+def _is_named(mount: Mount) -> bool:
+    return mount.type == Mount.TYPE_VOLUME and bool(mount.source)
+
+
+def _name_in(spec: ServiceSpec, mount: Mount) -> _Name:
+    text = TEMPLATE.sub(lambda found: spec.annotations.name if found[1] == "Service.Name" else found[0], mount.source)
+    before, template, _ = text.partition("{{")
+    return _Name(before.strip(), bool(template))
+
+
+def _uses(tx: Transaction, name: _Name) -> Iterator[_Use]:
+    for node in tx.nodes:
+        for volume in node.description.volumes:
+            if name.overlaps(_Name(volume.name)):
+                yield _Use(volume.name, volume.labels, volume.options)
+    for service in tx.services:
+        for mount in filter(_is_named, service.spec.task.container.mounts):
+            other = _name_in(service.spec, mount)
+            # A name that is all template, such as {{.Task.Name}}, claims nothing but the volumes that nodes report.
+            if other.text and name.overlaps(other):
+                stack = stack_of(service.spec.annotations)
+                yield _Use(other.text, mount.volume_labels, mount.volume_driver.options, stack)
+
+
+def mounts_node_path(tx: Transaction, caller: Caller, spec: ServiceSpec, mount: Mount) -> bool:
+    """Whether the volume was defined as a directory or device of its node, and is not shared with the caller."""
+    return _is_named(mount) and any(
+        _is_node_path(use.options) and not is_shared_with(use.labels, caller.stacks)
+        for use in _uses(tx, _name_in(spec, mount))
+    )
+
+
+def _is_node_path(options: Mapping[str, str]) -> bool:
+    return bool(options) and options.get("type") not in ("nfs", "nfs4", "cifs", "smb3", "tmpfs")
+
+
+def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> bool:
+    """Raises PermissionDenied for a volume of somebody else. Returns whether the name is free."""
+    stacks, uses = known_stacks(tx), list(_uses(tx, name))
+    if name.is_prefix and any(f"{stack}_".startswith(name.text) for stack in stacks - caller.stacks):
+        raise PermissionDenied(f"the volume {shown} may be another stack's: begin its name with that of your stack")
+    owner = stack_by_prefix(name.text, stacks)
+    if not uses and owner and owner not in caller.stacks:
+        raise not_own(caller, f"the volume {shown}", owner)
+    shared = {use.name for use in uses if is_shared_with(use.labels, caller.stacks)}
+    labelled = {use.name: use.labels[STACK] for use in uses if STACK in use.labels}
+    mounted = {use.name for use in uses if use.service_stack in caller.stacks}
+    for use in uses:
+        stack = use.labels.get(STACK) or labelled.get(use.name) or stack_by_prefix(use.name, stacks)
+        if use.name not in shared and stack not in caller.stacks and (stack or use.name not in mounted):
+            raise not_own(caller, f"the volume {shown}", stack or use.service_stack or "", sharing_advice(caller))
+    return not uses and not owner
+
+
+def check_mounts(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """For a stack's operator: each new volume is the stack's, shared, or free. Raises PermissionDenied."""
+    kept = _named_mounts(before)
+    for mount in spec.task.container.mounts:
+        old = kept.get(mount.source)
+        check_labels_kept(caller, mount.volume_labels, old.volume_labels if old is not None else {})
+        stack = mount.volume_labels.get(STACK)
+        if stack and stack not in caller.stacks and (old is None or old.volume_labels.get(STACK) != stack):
+            raise not_own(caller, f"the volume {mount.source or mount.target}", stack)
+        # Labels of the service can change what a template expands to.
+        if _is_named(mount) and (old is None or _depends_on_changed_labels(mount, spec, before)):
+            _check_usable(tx, caller, _name_in(spec, mount), mount.source)
+
+
+def _depends_on_changed_labels(mount: Mount, spec: ServiceSpec, before: ServiceSpec | None) -> bool:
+    return "{{" in TEMPLATE.sub("", mount.source) and before is not None and spec.annotations != before.annotations
+
+
+def label_new_volumes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """Give volumes with a free name the label of the service's stack, so that they stay the stack's."""
+    kept = _named_mounts(before)
+    for mount in filter(_is_named, spec.task.container.mounts):
+        old = kept.get(mount.source)
+        if STACK in mount.volume_labels:
+            continue
+        if old is not None and STACK in old.volume_labels:
+            mount.volume_labels[STACK] = old.volume_labels[STACK]
+        elif old is None and _check_usable(tx, caller, _name_in(spec, mount), mount.source):
+            mount.volume_labels[STACK] = stack_of(spec.annotations)
+
+
+def _named_mounts(spec: ServiceSpec | None) -> dict[str, Mount]:
+    return {mount.source: mount for mount in filter(_is_named, spec.task.container.mounts)} if spec else {}
+
+
+def admit_volume(tx: Transaction, caller: Caller, request: CreateVolumeRequest) -> None:
+    """Check `volume create`, and give the volume of a stack's operator the stack's label. Raises PermissionDenied."""
+    if is_admin(caller):
+        return
+    if request.driver.options:
+        raise needs_role(caller, "a volume with driver options")
+    check_labels_kept(caller, request.labels, {})
+    if caller.stacks:
+        stack = request.labels.get(STACK) or own_stack_for(caller, "volume", request.name)
+        if stack not in caller.stacks:
+            raise not_own(caller, f"the volume {request.name}", stack)
+        if request.name:
+            _check_usable(tx, caller, _Name(request.name), request.name)
+        request.labels[STACK] = stack
+
+
+def stack_of_volume(volume: Volume, stacks: frozenset[str]) -> str:
+    """The stack whose operators may remove the volume; `stacks` are all known ones."""
+    return volume.labels.get(STACK) or stack_by_prefix(volume.name, stacks)
