@@ -15,7 +15,6 @@ CACHE = Path(__file__).parents[1] / ".cache"
 TOOLS: dict[str, Path | str] = {
     "apparmor_parser": CACHE / "apparmor/apparmor_parser",
     "bash": "bash",
-    "buildah": "buildah",
     "buildx": CACHE / "buildx/bin/docker-buildx",
     "caddy": CACHE / "caddy/caddy",
     "chromium": "chromium",
@@ -26,6 +25,7 @@ TOOLS: dict[str, Path | str] = {
     "docker-registry": "docker-registry",
     "dockerd": "dockerd",
     "fish": "fish",
+    "git": "git",
     "groff": "groff",
     "haproxy": CACHE / "haproxy/haproxy",
     "iptables": "iptables-nft",

@@ -259,7 +259,7 @@ class Worker:
         """Serve this machine's daemon, and managers once there are any."""
         state = Path(self.config.state_directory)
         server = local_server(Path(self.config.socket))
-        builder = Builder(state / "builds", self._images, self._runtime, high=self.config.image_disk_high)
+        builder = Builder(state / "builds", self._images, self._runtime, self._bridges)
         await builder.start()
         stack.push_async_callback(builder.stop)
         agent = Agent(self, self._images, builder, self._runtime.volumes, self._history.record_object)

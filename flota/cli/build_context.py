@@ -1,93 +1,18 @@
-"""A directory as a build context: a tar of the files that its .dockerignore does not exclude.
-
-Patterns work as in Docker (moby's patternmatcher): Go's path matching, `**` for any number of directories, `!` for
-exceptions, the last match decides, and a pattern for a directory applies to everything in it.
-"""
+"""A directory as a build context: a tar of the files that its .dockerignore does not exclude."""
 
 from __future__ import annotations
 
 import os
-import posixpath
-import re
 import tarfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
 
 from flota.cli.failures import CommandFailed
+from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.stacks.encodings import decoded
 
-IGNORING = ".dockerignore"
 _PART = 1 << 20
-_SPECIAL = re.compile(r"[*?\[\]\\]")
-_ONE = r"\\.|[^\\\]-]"
-_RANGE = re.compile(rf"({_ONE})(?:-({_ONE}))?", re.DOTALL)
-_TOKEN = re.compile(rf"\*\*/?|[*?]|\[(?P<not>\^?)(?P<class>(?:(?:{_ONE})(?:-(?:{_ONE}))?)+)\]|\\.|[^\[\\]", re.DOTALL)
-_WILD = {"*": "[^/]*", "?": "[^/]"}
-
-
-class Ignored:
-    """The files that a .dockerignore excludes."""
-
-    def __init__(self, lines: Iterable[str]) -> None:
-        """Raises ValueError for an invalid pattern."""
-        self._rules: list[tuple[re.Pattern[str], bool]] = []
-        for line in lines:
-            text = line.strip()
-            if not text or line.startswith("#"):
-                continue
-            left_out = not text.startswith("!")
-            pattern = text.removeprefix("!").strip()
-            if not pattern:
-                raise ValueError(f"invalid pattern '!' in {IGNORING}: what is not to be left out?")
-            # Relative to the context, however it is written.
-            self._rules.append((_expression(posixpath.normpath(pattern).lstrip("/")), left_out))
-
-    @property
-    def has_exceptions(self) -> bool:
-        """Whether an exception may include files of an excluded directory."""
-        return not all(left_out for _, left_out in self._rules)
-
-    def __contains__(self, path: str) -> bool:
-        above = [path, *(str(parent) for parent in Path(path).parents if parent.name)]
-        found = False
-        for expression, left_out in self._rules:
-            if left_out != found and any(expression.fullmatch(one) for one in above):
-                found = left_out
-        return found
-
-
-def _expression(pattern: str) -> re.Pattern[str]:
-    """Raises ValueError."""
-    if pattern.startswith("**") and not _SPECIAL.search(pattern, 2) and pattern[2:3] != "/":
-        # Only here is ** a part of a name: **.log
-        return re.compile(".*" + re.escape(pattern[2:]))
-    words = []
-    place = 0
-    while place < len(pattern):
-        found = _TOKEN.match(pattern, place)
-        if found is None:
-            raise ValueError(f"invalid pattern {pattern!r} in {IGNORING}")
-        place = found.end()
-        token = found[0]
-        if token.startswith("**"):
-            words.append(".*" if place == len(pattern) else "(?:.*/)?")
-        elif token in _WILD:
-            words.append(_WILD[token])
-        elif found["class"]:
-            words.append(_characters(found["not"], found["class"]))
-        else:
-            words.append(re.escape(token[-1]))
-    try:
-        return re.compile("".join(words))
-    except re.error:
-        raise ValueError(f"invalid pattern {pattern!r} in {IGNORING}") from None
-
-
-def _characters(negated: str, ranges: str) -> str:
-    """[a-z] as in Go: an unescaped - always means a range."""
-    found = ["-".join(re.escape(one[-1]) for one in each if one) for each in _RANGE.findall(ranges)]
-    return f"[{negated}{''.join(found)}]"
 
 
 def tar_of(directory: Path, dockerfile: str) -> Iterator[bytes]:
@@ -100,7 +25,9 @@ def tar_of(directory: Path, dockerfile: str) -> Iterator[bytes]:
         # File names may be invalid UTF-8.
         lines = decoded(data, "surrogateescape").split("\n")
         # The builder needs both files, and excludes them itself from copies.
-        yield from _entries(directory, Ignored(lines), {IGNORING, dockerfile} if dockerfile else set())
+        yield from _entries(
+            directory, Ignored(lines), {ignoring.relative_to(directory).as_posix(), dockerfile} if dockerfile else set()
+        )
         yield bytes(2 * tarfile.BLOCKSIZE)
     except OSError as error:
         raise CommandFailed(f"cannot read {error.filename or directory}: {error.strerror}") from None

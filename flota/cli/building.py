@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,7 +15,8 @@ from flota.cli.build_context import tar_of
 from flota.cli.content import read_content
 from flota.cli.failures import CommandFailed
 from flota.cli.session import warn
-from flota.specs.syntax.dockerfile import LARGEST, images_in
+from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
+from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
 from flota.v1.local_pb2 import BuildImageRequest
 
 if TYPE_CHECKING:
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from flota.stacks.translation.builds import Build
 
 Options = BuildImageRequest.Options
+_ADDRESS = re.compile(r"[a-z-]+://|git@")
 
 
 async def build_all(session: Session, builds: Iterable[Build], *, quiet: bool = False) -> None:
@@ -38,6 +41,8 @@ async def build_all(session: Session, builds: Iterable[Build], *, quiet: bool = 
             pull=one.pull,
             no_cache=one.no_cache,
             secrets=one.secrets,
+            network=one.network,
+            contexts=one.contexts,
         )
         directory = Path(one.context)
         text = one.inline.encode() if one.inline else None
@@ -55,24 +60,33 @@ async def build(
 ) -> str:
     """Build an image and return its id; build output goes to standard output.
 
-    `text` replaces the Dockerfile. Raises CommandFailed.
+    `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories. Raises CommandFailed.
     """
     if text is None:
         inside, text = _found(directory, dockerfile)
     else:
         inside = ""
-    for host, auth in _credentials(text, options.arguments, options.target).items():
+    for host, auth in _credentials(text, options).items():
         options.registry_auths[host] = auth
     if inside:
         options.dockerfile = inside
     else:
         options.dockerfile_text = text
 
+    local = {name: Path(value) for name, value in options.contexts.items() if not _ADDRESS.match(value)}
+    for name, path in local.items():
+        if not path.is_dir():
+            raise CommandFailed(f"cannot read the build context {name}: {path} is not a directory")
+        options.contexts[name] = ""
+
     async def requests() -> AsyncIterator[BuildImageRequest]:
         yield BuildImageRequest(options=options)
-        parts = tar_of(directory, inside)
-        while (part := await asyncio.to_thread(next, parts, None)) is not None:
-            yield BuildImageRequest(data=part)
+        for name, path in {"": directory, **local}.items():
+            if name:
+                yield BuildImageRequest(context=name)
+            parts = tar_of(path, "" if name else inside)
+            while (part := await asyncio.to_thread(next, parts, None)) is not None:
+                yield BuildImageRequest(data=part)
 
     image_id = ""
     async for message in session.agent.BuildImage(requests()):
@@ -94,13 +108,22 @@ def _found(directory: Path, path: Path) -> tuple[str, bytes]:
     return "" if found.startswith("../") else found, read_content(str(path), "Dockerfile", LARGEST)
 
 
-def _credentials(dockerfile: bytes, arguments: Mapping[str, str], target: str) -> dict[str, str]:
+def _credentials(dockerfile: bytes, options: Options) -> dict[str, str]:
     """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
     from flota.client.registry_auth import credentials_for
     from flota.v1.image_references import ImageReference
+    from flota.v1.platforms import normal_architecture
 
+    names = [
+        value.removeprefix(IMAGE_CONTEXT) for value in options.contexts.values() if value.startswith(IMAGE_CONTEXT)
+    ]
+    automatic = platform_arguments("linux", normal_architecture(os.uname().machine), "")
+    # The node says what is wrong with the file.
+    with suppress(DockerfileError, NoSuchTarget):
+        file = parse(dockerfile.decode(errors="replace"))
+        names += Stages(file, options.arguments, automatic, options.target, options.contexts).images()
     found = {}
-    for name in images_in(dockerfile.decode(errors="replace"), arguments, target).values():
+    for name in names:
         # The node refuses invalid names.
         with suppress(ValueError):
             host = ImageReference.parse(name).host

@@ -14,12 +14,12 @@ from flota.stacks.translation.objects import data_of
 # Keys that are passed on, and those without effect here: descriptions, or options of other builders.
 _KNOWN = frozenset(
     {"args", "context", "dockerfile", "dockerfile_inline", "labels", "no_cache", "platforms", "pull", "secrets"}
-    | {"tags", "target"}
+    | {"additional_contexts", "tags", "target"}
 )
-# Key → values that change nothing.
+# Key → the only values that are allowed.
 _HARMLESS: Mapping[str, tuple[Any, ...]] = {
     "isolation": ("default",),
-    "network": ("default", "host"),
+    "network": ("default", "host", "none"),
     "privileged": (False,),
     "provenance": (False, "false"),
     "sbom": (False, "false"),
@@ -46,6 +46,9 @@ class Build:
     arguments: Mapping[str, str] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     secrets: Mapping[str, bytes] = field(default_factory=dict)
+    network: str = ""
+    # Name → an absolute path or an address.
+    contexts: Mapping[str, str] = field(default_factory=dict)
 
 
 def take_builds(project: Project) -> list[Build]:
@@ -73,6 +76,11 @@ def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> B
         spot.of(given, "context").fail("only a folder of this machine can be built")
     if "dockerfile" in given and "dockerfile_inline" in given:
         spot.of(given, "dockerfile_inline").fail("dockerfile: and dockerfile_inline: cannot both be given")
+    for value in given.get("additional_contexts", {}).values():
+        if value.startswith("service:"):
+            spot.of(given, "additional_contexts").fail(
+                f"{value} is not supported: name its image, docker-image://IMAGE"
+            )
     platforms = given.get("platforms", [])
     if len(platforms) > 1:
         spot.of(given, "platforms").fail("a node builds for itself only: name one platform, or none")
@@ -92,6 +100,8 @@ def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> B
         {key: value for key, value in arguments.items() if value is not None},
         given.get("labels", {}),
         dict(_secret(entry, spot.of(given, "secrets"), project) for entry in given.get("secrets", ())),
+        given.get("network", ""),
+        given.get("additional_contexts", {}),
     )
 
 

@@ -1,1 +1,1 @@
-"""Builds images from Dockerfiles with buildah; the image store provides the base images and stores the result."""
+"""Builds images from Dockerfiles, on the runtime and the layers of this node (docs/architecture/images.md)."""

@@ -30,8 +30,7 @@ class BuildCalls(EventSource):
         first = await anext(parts, None)
         if first is None or not first.HasField("options"):
             raise InvalidArgument("options are missing: they come first, then the context")
-        data = (request.data async for request in parts)
-        async with aclosing(self.builder.build(BuildSpec.of(first.options), data)) as build:
+        async with aclosing(self.builder.build(BuildSpec.of(first.options), parts)) as build:
             async for message in build:
                 if message.HasField("image"):
                     self.record_event("image", "build", message.image.id, name=message.image.id)
@@ -39,8 +38,8 @@ class BuildCalls(EventSource):
 
     async def GetBuildCache(self, request: GetBuildCacheRequest, context: Any) -> GetBuildCacheResponse:
         """Size and last use of the build cache."""
-        return await self.builder.cache.status()
+        return await self.builder.cache_status()
 
     async def PruneBuildCache(self, request: PruneBuildCacheRequest, context: Any) -> PruneBuildCacheResponse:
-        """Raises FailedPrecondition (a build is running)."""
-        return PruneBuildCacheResponse(reclaimed_bytes=await self.builder.cache.prune())
+        """What running builds use stays."""
+        return PruneBuildCacheResponse(reclaimed_bytes=await self.builder.prune_cache())

@@ -1,8 +1,17 @@
 """Atomic, durable writes of small files; and a store of small files named by digest."""
 
+import ctypes
 import hashlib
 import os
+from contextlib import suppress
 from pathlib import Path
+
+from flota.worker.images.errors import FULL
+
+# Bytes by which a file can still grow on a full disk.
+_SLACK = 64 << 10
+_AT_FDCWD, _RENAME_EXCHANGE = -100, 2
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def write_durably(path: Path, data: bytes) -> None:
@@ -14,6 +23,44 @@ def write_durably(path: Path, data: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     temporary.rename(path)
+    _sync_parent(path)
+
+
+def write_with_reserve(path: Path, text: bytes) -> None:
+    """As `write_durably`, for JSON; if it is not much longer than before, also on a full disk. Raises OSError.
+
+    The text then overwrites a spare file, which changes places with the old one: no block is freed for others to take.
+    """
+    try:
+        write_durably(path, text)
+    except OSError as error:
+        spare = _spare(path)
+        if error.errno not in FULL or not spare.exists() or not path.exists():
+            raise
+        with spare.open("r+b") as file:
+            file.write(text.ljust(spare.stat().st_size))
+            file.flush()
+            os.fsync(file.fileno())
+        if _libc.renameat2(_AT_FDCWD, os.fsencode(spare), _AT_FDCWD, os.fsencode(path), _RENAME_EXCHANGE) != 0:
+            spare.rename(path)
+        _sync_parent(path)
+    else:
+        reserve(path)
+
+
+def reserve(path: Path) -> None:
+    """Set blocks aside for `write_with_reserve`, if the file exists and the disk has them."""
+    with suppress(OSError):
+        size = path.stat().st_size + _SLACK
+        with open(os.open(_spare(path), os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file:
+            os.posix_fallocate(file.fileno(), 0, size)
+
+
+def _spare(path: Path) -> Path:
+    return path.with_name(f"{path.name}.spare")
+
+
+def _sync_parent(path: Path) -> None:
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(directory)

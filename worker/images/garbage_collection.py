@@ -6,9 +6,11 @@
 import asyncio
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Protocol
 
 import structlog
 
@@ -16,8 +18,8 @@ from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import PruneImagesResponse, RemoveImageResponse
 from flota.worker.images import gc_policy
 from flota.worker.images.config import ImageConfig
-from flota.worker.images.errors import ImageInUse, as_api_errors
-from flota.worker.images.gc_policy import Disk, Rules
+from flota.worker.images.errors import ImageInUse, ImageNotFound, as_api_errors
+from flota.worker.images.gc_policy import CacheMount, Disk, Rules
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
@@ -27,6 +29,23 @@ from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
 _log = structlog.get_logger("images")
 # Seconds between collections: at most, and at least if `max_age` is short.
 _COLLECT_EVERY, _COLLECT_LEAST = 60.0, 1.0
+
+
+class CacheMounts(Protocol):
+    """The directories of `RUN --mount=type=cache`."""
+
+    def last_uses(self) -> dict[str, float]:
+        """Of those that no build uses now, by name."""
+
+    async def size(self, name: str = "") -> int:
+        """Bytes of one, or of all."""
+
+    async def remove(self, names: Collection[str]) -> int:
+        """Delete those of them that no build uses."""
+
+
+async def _unknown() -> Collection[str] | None:
+    return None
 
 
 class ImageReferences:
@@ -43,6 +62,9 @@ class ImageReferences:
         # The images that each task references.
         self._users: dict[str, tuple[str, ...]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self.cache_mounts: CacheMounts | None = None
+        # The images that services use or can be rolled back to, as their specs name them; None if that is not known.
+        self.of_services: Callable[[], Awaitable[Collection[str] | None]] = _unknown
 
     async def stop(self) -> None:
         """Wait for removals in progress."""
@@ -93,9 +115,9 @@ class ImageReferences:
                 except OSError as error:
                     _log.warning("cannot delete an image", image=image_id, error=str(error))
 
-    async def _delete(self, image_ids: Sequence[str]) -> list[str]:
-        """Delete the images and the layers that no other image has; the ids of both."""
-        await self._index.change(self._index.catalogue.index.without(image_ids))
+    async def _delete(self, image_ids: Sequence[str], keys: Sequence[str] = ()) -> list[str]:
+        """Delete the images and steps, and the layers that no other has; the ids of the images and layers."""
+        await self._index.change(self._index.catalogue.index.without(image_ids, keys))
         for image_id in image_ids:
             self._index.configs.pop(image_id, None)
         return [*image_ids, *self._layers.collect()]
@@ -143,23 +165,65 @@ class ImageReferences:
             except Exception:  # noqa: BLE001 - logged, and tried again next time
                 _log.exception("collecting unused images failed")
 
+    async def prune_steps(self) -> int:
+        """Forget all cached steps; the bytes freed. Raises OSError."""
+        async with self._index.changing:
+            index, before = self._index.catalogue.index, self._index.file_size()
+            if not index.steps:
+                return 0
+            gone = await self._delete((), list(index.steps))
+            sizes = (index.layers[chain_id].size for chain_id in gone if chain_id in index.layers)
+            return sum(sizes) + max(0, before - self._index.file_size())
+
+    async def make_room(self, rules: Rules) -> None:
+        """Collect now if the disk is past its high mark, and wait until the space is free."""
+        if self._disk().surplus(rules):
+            await self.collect(rules)
+            await self._layers.until_deleted()
+
     async def collect(self, rules: Rules) -> list[str]:
-        """Remove unused images by these rules; their ids."""
+        """Remove what the policy chooses by these rules; the ids, keys and names."""
+        # What is being deleted must not be counted as used.
+        await self._layers.until_deleted()
         disk = await asyncio.to_thread(self._disk)
-        full = rules.high and disk.used * 100 >= disk.total * rules.high
-        if await self._partial_blobs.collect(0 if full else KEPT):
+        if await self._partial_blobs.collect(0 if disk.surplus(rules) else KEPT):
             disk = await asyncio.to_thread(self._disk)
+        mounts = await self._unused_mounts(with_sizes=bool(disk.surplus(rules)))
+        now = time.time()
+        # The managers are asked only if an image is at stake.
+        at_stake = gc_policy.garbage(self._index.newest(), self._held(), mounts, rules, disk, now).images
+        named = await self.of_services() if at_stake else None
         async with self._index.changing:
             index = self._index.newest()
-            gone = gc_policy.choose(index, self._held(), rules, disk, time.time())
-            if gone:
-                _log.info("removing unused images", images=gone, bytes=gc_policy.freed(index, gone))
-                COLLECTED.inc(len(gone))
+            gone = gc_policy.garbage(index, self._held() | self._needed(named), mounts, rules, disk, now)
+            if gone.images or gone.steps:
+                size = gc_policy.freed(index, gone.images, gone.steps)
+                _log.info("removing unused images", images=gone.images, build_steps=len(gone.steps), bytes=size)
+                COLLECTED.inc(len(gone.images))
                 with as_api_errors():
-                    await self._delete(gone)
+                    await self._delete(gone.images, gone.steps)
             else:
                 await self._index.write_uses()
-            return gone
+        if gone.mounts and self.cache_mounts is not None:
+            await self.cache_mounts.remove(gone.mounts)
+        return [*gone.images, *gone.steps, *gone.mounts]
+
+    async def _unused_mounts(self, *, with_sizes: bool) -> dict[str, CacheMount]:
+        if (there := self.cache_mounts) is None:
+            return {}
+        uses = there.last_uses().items()
+        return {name: CacheMount(used, await there.size(name) if with_sizes else 0) for name, used in uses}
+
+    def _needed(self, named: Collection[str] | None) -> set[str]:
+        """The images that `of_services` has named. Without its answer, all that were made or loaded here."""
+        catalogue = self._index.catalogue
+        if named is None:
+            return {image_id for image_id, record in catalogue.index.images.items() if not record.pulled}
+        found = set()
+        for reference in named:
+            with suppress(ImageNotFound):
+                found.add(catalogue.find(reference).image.id)
+        return found
 
     def _disk(self) -> Disk:
         there = os.statvfs(self._directory)

@@ -6,14 +6,16 @@ Every change makes a new Index and rewrites the file. Only what the file names i
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
 from flota.base.stored import Unreadable, json_text, read_json
-from flota.worker.images.files import write_durably
+from flota.worker.images.files import write_with_reserve
 
 _VERSION = 1
+# The whole index is written at every change; the least recently used steps make way for more.
+MOST_STEPS = 5000
 
 
 @dataclass(frozen=True)
@@ -54,18 +56,33 @@ class ImageRecord:
     pulled: bool = False
     # When it arrived or a task last used it, in seconds since 1970.
     used: float = 0.0
+    # A newer image has taken its last name.
+    replaced: bool = False
+    # Fields that another release has written.
+    rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
+
+
+@dataclass(frozen=True)
+class StepRecord:
+    """A cached step of a build. Times are in seconds since 1970."""
+
+    # The chain id of the layer that it made.
+    layer: str
+    created: float
+    used: float = 0.0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)
 class Index:
-    """Images by id (sha256:… of the configuration), layers by chain id."""
+    """Images by id (sha256:… of the configuration), layers by chain id, steps of builds by their keys."""
 
     images: Mapping[str, ImageRecord] = field(default_factory=dict)
     layers: Mapping[str, LayerRecord] = field(default_factory=dict)
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict)
+    steps: Mapping[str, StepRecord] = field(default_factory=dict)
 
     @classmethod
     def read(cls, path: Path) -> Index:
@@ -84,6 +101,7 @@ class Index:
                     removed=one["removed"],
                     pulled=one.get("pulled", False),
                     used=one.get("used", 0.0),
+                    replaced=one.get("replaced", False),
                     rest=_unknown(one, ImageRecord),
                 )
                 for image_id, one in document["images"].items()
@@ -99,10 +117,16 @@ class Index:
                 )
                 for chain_id, one in document["layers"].items()
             }
+            # An earlier release keeps the steps, but not their layers.
+            steps = {
+                key: StepRecord(one["layer"], one["created"], one["used"], _unknown(one, StepRecord))
+                for key, one in document.get("steps", {}).items()
+                if one["layer"] in layers
+            }
         except (KeyError, TypeError, AttributeError) as error:
             raise Unreadable(f"{path} is damaged: {error!r}") from None
-        rest = {name: value for name, value in document.items() if name not in ("version", "images", "layers")}
-        return cls(images, layers, rest)
+        rest = {name: value for name, value in document.items() if name not in ("version", "images", "layers", "steps")}
+        return cls(images, layers, rest, steps)
 
     def write(self, path: Path) -> None:
         """Raises OSError."""
@@ -113,13 +137,17 @@ class Index:
         layers = {chain_id: _with_rest(one) for chain_id, one in self.layers.items()}
         # `json_text` leaves version 1 out, but the first release requires the field.
         document = {"version": _VERSION, "images": images, "layers": layers}
-        write_durably(path, json_text(document, _VERSION, self.rest))
+        if self.steps:
+            document["steps"] = {key: _with_rest(one) for key, one in self.steps.items()}
+        write_with_reserve(path, json_text(document, _VERSION, self.rest))
 
     def with_image(self, image_id: str, image: ImageRecord, layers: Mapping[str, LayerRecord]) -> Index:
         """With the image merged into its record, if there is one; other images lose its tags."""
         known = self.images.get(image_id, ImageRecord())
         images = {
-            other_id: replace(other, tags=other.tags - image.tags) if other.tags & image.tags else other
+            other_id: replace(other, tags=other.tags - image.tags, replaced=other.tags <= image.tags)
+            if other.tags & image.tags
+            else other
             for other_id, other in self.images.items()
         }
         images[image_id] = replace(
@@ -130,6 +158,7 @@ class Index:
             index=image.index or known.index,
             layers=image.layers,
             removed=False,
+            replaced=False,
             pulled=image.pulled or known.pulled,
             used=max(image.used, known.used),
         )
@@ -139,13 +168,20 @@ class Index:
         """With the image's record replaced."""
         return replace(self, images={**self.images, image_id: image})
 
-    def without(self, image_ids: Iterable[str]) -> Index:
-        """Without these images and the layers that no other has."""
-        gone = set(image_ids)
+    def with_steps(self, steps: Mapping[str, StepRecord], layers: Mapping[str, LayerRecord]) -> Index:
+        """With these steps, which replace those of the same keys, and their layers."""
+        merged = {**self.steps, **steps}
+        surplus = sorted(merged, key=lambda key: merged[key].used)[:-MOST_STEPS]
+        return replace(self, steps=merged, layers={**layers, **self.layers}).without((), surplus)
+
+    def without(self, image_ids: Iterable[str], keys: Iterable[str] = ()) -> Index:
+        """Without these images and steps, and the layers that no other has."""
+        gone = {*image_ids, *keys}
         images = {image_id: one for image_id, one in self.images.items() if image_id not in gone}
-        used = {chain_id for one in images.values() for chain_id in one.layers}
+        steps = {key: one for key, one in self.steps.items() if key not in gone}
+        used = {chain_id for one in images.values() for chain_id in one.layers} | {one.layer for one in steps.values()}
         layers = {chain_id: one for chain_id, one in self.layers.items() if chain_id in used}
-        return replace(self, images=images, layers=layers)
+        return replace(self, images=images, layers=layers, steps=steps)
 
     def on_disk(self, chain_ids: Iterable[str]) -> Index:
         """With these layers marked as synced to the disk, if they are still in the index."""
@@ -165,11 +201,11 @@ class Index:
         return {*self.images, *described}
 
 
-def _unknown(found: Mapping[str, Any], kind: type[ImageRecord | LayerRecord]) -> dict[str, Any]:
+def _unknown(found: Mapping[str, Any], kind: type[ImageRecord | LayerRecord | StepRecord]) -> dict[str, Any]:
     known = {one.name for one in fields(kind)}
     return {name: value for name, value in found.items() if name not in known}
 
 
-def _with_rest(record: ImageRecord | LayerRecord) -> dict[str, Any]:
-    document = asdict(record)
+def _with_rest(record: ImageRecord | LayerRecord | StepRecord) -> dict[str, Any]:
+    document = dict(vars(record))
     return {**document.pop("rest"), **document}

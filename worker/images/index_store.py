@@ -22,7 +22,7 @@ from flota.rpc.errors import Internal
 from flota.worker.images.archives import FoundImage
 from flota.worker.images.catalogue import Catalogue
 from flota.worker.images.config import ImageConfig
-from flota.worker.images.files import Blobs
+from flota.worker.images.files import Blobs, reserve
 from flota.worker.images.index import Index
 from flota.worker.images.layers import Layers
 from flota.worker.images.metrics import BYTES, IMAGES
@@ -81,6 +81,10 @@ class IndexStore:
 
     # The current index.
 
+    def file_size(self) -> int:
+        """Bytes of the index on the disk."""
+        return self._path.stat().st_size if self._path.exists() else 0
+
     def newest(self) -> Index:
         """The index with the latest uses."""
         return self.catalogue.index.with_uses(self._used)
@@ -110,6 +114,7 @@ class IndexStore:
             except OSError as error:
                 # A full disk must not stop the worker from managing containers; the next start repeats the check.
                 _log.warning("cannot write the index of images", reason=str(error))
+        reserve(self._path)
         self._publish(usable)
         self._layers.open(usable.layers, boot)
         self._blobs.keep_only(usable.blobs())
@@ -125,7 +130,7 @@ class IndexStore:
                 gone.add(image_id)
             else:
                 self.configs[image_id] = ImageConfig.parse(configuration)
-        kept = index.without(gone)
+        kept = index.without(gone, (key for key, step in index.steps.items() if step.layer in lost))
         return kept.on_disk(chain_id for chain_id, layer in kept.layers.items() if layer.boot != boot)
 
     async def change(self, index: Index, image: FoundImage | None = None) -> None:

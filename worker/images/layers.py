@@ -128,6 +128,10 @@ class Layers:
     def __contains__(self, chain_id: str) -> bool:
         return chain_id in self._records
 
+    def record(self, chain_id: str) -> LayerRecord:
+        """Of a layer that is used or pinned."""
+        return self._records[chain_id]
+
     @asynccontextmanager
     async def provided(self, image: FoundImage) -> AsyncIterator[dict[str, LayerRecord]]:
         """The image's layers by chain id, lowest first; missing ones are unpacked.

@@ -27,12 +27,13 @@ from flota.v1.local_pb2 import (
 )
 from flota.worker.images import archives, push, saving
 from flota.worker.images.archives import FoundImage
+from flota.worker.images.build_steps import BuildSteps
 from flota.worker.images.catalogue import StoredImage
 from flota.worker.images.committing import Commit, CommitOptions
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import TarContents
 from flota.worker.images.errors import ImageNotFound, RegistryUnavailable, RegistryUnreachable, as_api_errors
-from flota.worker.images.garbage_collection import ImageReferences
+from flota.worker.images.garbage_collection import CacheMounts, ImageReferences
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.importing import Import
 from flota.worker.images.index import ImageRecord
@@ -332,6 +333,34 @@ class ImageStore:
         with self._layers.pinned(chain), as_api_errors():
             file = await receive(data, self._layers.incoming, self._threads)
             return await to_the_end(self._commit(wanted, file))
+
+    def build_steps(self) -> BuildSteps:
+        """For one build, which must close it."""
+        return BuildSteps(self._index, self._layers)
+
+    async def store_built(self, configuration: bytes, names: Sequence[ImageReference]) -> Image:
+        """Store an image whose layers an open BuildSteps has. Raises OSError."""
+        return await self._store(FoundImage(configuration, ImageConfig.parse(configuration), (), tuple(names)))
+
+    def steps_usage(self) -> tuple[int, float]:
+        """Bytes of the cached steps, whose layers images may share, and their last use in seconds since 1970."""
+        index = self._index.catalogue.index
+        layers = {step.layer for step in index.steps.values()}
+        # An empty layer still has a tar.
+        size = sum(index.layers[one].size or index.layers[one].tar_size for one in layers)
+        return size, max((step.used for step in index.steps.values()), default=0.0)
+
+    async def prune_steps(self) -> int:
+        """Forget all cached steps; the bytes freed. Raises OSError."""
+        return await to_the_end(self._references.prune_steps())
+
+    def collect_too(self, cache_mounts: CacheMounts) -> None:
+        """Have the policy for images remove these, too."""
+        self._references.cache_mounts = cache_mounts
+
+    async def make_room(self) -> None:
+        """Collect now if the disk is past its high mark."""
+        await self._references.make_room(self._rules)
 
     async def remove(self, reference: str, force: bool = False) -> RemoveImageResponse:
         """Remove a name, and the image with its last one. Raises ImageNotFound, ImageInUse."""

@@ -64,13 +64,6 @@ class Cgroups:
         for group in self._monitors:
             group.mkdir(parents=True, exist_ok=True)
 
-    def add_process(self, name: str, pid: int) -> None:
-        """Put a process that belongs to no container into a sibling group, for `kill` and `remove`. Raises OSError."""
-        for monitors in self._monitors:
-            group = monitors.with_name(name)
-            group.mkdir(parents=True, exist_ok=True)
-            _write(group / "cgroup.procs", str(pid))
-
     def place_monitor(self, pid: int) -> None:
         """Move a monitor out of the daemon's groups, so that it survives when those are killed."""
         for group in self._monitors:

@@ -235,11 +235,13 @@ class Mounter:
         *,
         again: bool = False,
         seen: Callable[[Path], Path] | None = None,
+        self_contained: bool = False,
     ) -> None:
         """Called on the thread: mount `base` and layers (names, lowest first) below a writable `upper`. Raises OSError.
 
         `again`: the same `upper` will be mounted again later. `seen` maps a directory to the mount of it that has the
-        owners for the container (UserNamespace.inside).
+        owners for the container (UserNamespace.inside). `self_contained`: whatever the kernel's defaults are, nothing
+        in `upper` refers to a file below, so it can become a layer.
         """
         # `upper` determines the root's owner and mode: copy them from the highest layer.
         top = os.stat(layers[-1] if layers else base)
@@ -248,7 +250,8 @@ class Mounter:
         if seen is not None:
             base, upper, work = map(seen, (base, upper, work))
         with self._among_layers(seen):
-            self._overlay(target, base, layers, upper, work, again=again)
+            options = ",redirect_dir=off,metacopy=off,index=off" if self_contained else ""
+            self._overlay(target, base, layers, upper, work, options, again=again)
 
     @contextmanager
     def _among_layers(self, seen: Callable[[Path], Path] | None) -> Iterator[None]:
@@ -263,10 +266,10 @@ class Mounter:
             os.chdir(self._layers)
 
     def _overlay(
-        self, target: Path, base: Path, layers: Sequence[str], upper: Path, work: Path, *, again: bool
+        self, target: Path, base: Path, layers: Sequence[str], upper: Path, work: Path, options: str, *, again: bool
     ) -> None:
         lower = ":".join([*reversed(layers), _escape(base)])
-        data = f"lowerdir={lower},upperdir={_escape(upper)},workdir={_escape(work)}"
+        data = f"lowerdir={lower},upperdir={_escape(upper)},workdir={_escape(work)}{options}"
         if self._volatile and not again:
             # This root file system is never used again after a crash, so it need not be synced when it is unmounted.
             try:

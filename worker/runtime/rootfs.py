@@ -96,10 +96,13 @@ def assemble(
     mounter: mounts.Mounter,
     lookups: ImageLookups,
     users: UserNamespace | None = None,
+    *,
+    self_contained: bool = False,
 ) -> tuple[Account, list[HostMount]]:
     """Mount the root and write the container's files. Returns the account to run as, and the mounts of the files.
 
-    `users` is the container's user namespace. Raises BadContainer, ContainerError.
+    `users` is the container's user namespace; `self_contained`: see Mounter.overlay.
+    Raises BadContainer, ContainerError.
     """
     try:
         upper, work = paths.state / "upper", paths.state / "work"
@@ -110,7 +113,14 @@ def assemble(
         with users.acting() if users is not None else nullcontext():
             seen = users.inside if users is not None else None
             mounter.overlay(
-                paths.rootfs, paths.skeleton, container.layers, upper, work, again=container.again, seen=seen
+                paths.rootfs,
+                paths.skeleton,
+                container.layers,
+                upper,
+                work,
+                again=container.again,
+                seen=seen,
+                self_contained=self_contained,
             )
             account = lookups.account(container, paths.rootfs)
             _working_directory(container, paths.rootfs, account, _owner(users))

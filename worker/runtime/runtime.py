@@ -70,6 +70,7 @@ from flota.worker.runtime.processes import Completed
 from flota.worker.runtime.rootfs import ContainerPaths, container_paths
 from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.runtime.workspace import Workspace
 from flota.worker.volumes import Volumes
 
 log = logging.getLogger(__name__)
@@ -425,13 +426,15 @@ class Runtime:
         self._known(container_id)
         return await self._in_thread(self._cgroups.members, container_id)
 
-    async def add_to_group(self, group: str, pid: int) -> None:
-        """Put a process that belongs to no container into a control group, which its child processes inherit."""
-        await self._in_thread(self._cgroups.add_process, group, pid)
-
-    async def kill_group(self, group: str) -> None:
-        """Kill all processes in such a group, and remove it. Raises ContainerError."""
-        await self._leave_group(group)
+    @asynccontextmanager
+    async def workspace(self, container_id: str, skeleton: Path) -> AsyncIterator[Workspace]:
+        """For a step of a build; all of it is removed after the block. `skeleton` is its container's lowest layer."""
+        try:
+            yield Workspace(
+                self._maker, ContainerPaths(self._bundles / container_id, self._states / container_id, skeleton)
+            )
+        finally:
+            await self.remove(container_id)
 
     async def usage(self, container_ids: Sequence[str]) -> Mapping[str, TaskStats]:
         """Current resource usage of running containers; ended ones are left out."""

@@ -74,6 +74,14 @@ def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
     metavar="id=NAME,src=FILE",
     help="For RUN --mount=type=secret,id=NAME; or id=NAME,env=VARIABLE.",
 )
+@click.option(
+    "--build-context",
+    "contexts",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Further context for FROM and --from: a directory, docker-image://IMAGE or a URL.",
+)
+@click.option("--network", default="", metavar="default|host|none", help="Network of RUN instructions.")
 @click.option("-q", "--quiet", is_flag=True, help="Print the image's ID only.")
 @click.argument("directory", type=click.Path(path_type=Path))
 @talks
@@ -89,12 +97,11 @@ async def build(
     no_cache: bool,
     platform: str,
     secrets: tuple[str, ...],
+    contexts: tuple[str, ...],
+    network: str,
     quiet: bool,
 ) -> None:
-    """Build an image on this node from DIRECTORY, without the files that its .dockerignore excludes.
-
-    Needs Debian's buildah on the node.
-    """
+    """Build an image on this node from DIRECTORY, without the files that its .dockerignore excludes."""
     from flota.cli.building import Options
     from flota.cli.building import build as build_image
 
@@ -107,6 +114,11 @@ async def build(
         no_cache=no_cache,
         platform=platform,
         secrets=_secrets(secrets),
+        contexts=_pairs("--build-context", contexts, environment=False),
+        network=network,
     )
+    for name, value in options.contexts.items():
+        if not value:
+            raise BadFlag(f"invalid --build-context {name!r}: NAME=VALUE is needed")
     dockerfile = Path(file) if file else directory / "Dockerfile"
     click.echo(await build_image(session, directory, dockerfile, options, quiet=quiet))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import suppress
+import asyncio
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 from flota.gateway.buildkit import client, ssh
@@ -11,11 +12,13 @@ from flota.gateway.buildkit.connections import Sessions
 from flota.gateway.buildkit.progress import Progress, Steps
 from flota.gateway.buildkit.requests import Wanted
 from flota.rpc.errors import InvalidArgument
-from flota.specs.syntax.dockerfile import LARGEST, images_in, secrets_in, ssh_agents_in
+from flota.specs.dockerfile.parser import LARGEST
 from flota.v1.image_references import ImageReference
-from flota.v1.local_pb2 import BuildImageRequest, Image
+from flota.v1.local_pb2 import BuildImageRequest, BuildQuestion, Image
 
 if TYPE_CHECKING:
+    import grpc.aio
+
     from flota.v1.local_pb2_grpc import AgentAsyncStub
 
 _IGNORING = ".dockerignore"
@@ -46,51 +49,58 @@ class Building:
         wanted = self._wanted
         options = BuildImageRequest.Options()
         options.CopyFrom(wanted.options)
+        options.answers = True
         session = await self._sessions.of(wanted.session)
         if wanted.upload:
             options.dockerfile = wanted.filename
-            return await self._built(agent, options, client.upload(session, wanted.upload))
-        directory = client.Directory(await self._sessions.of(wanted.context_session), wanted.context_directory)
-        options.dockerfile_text, ignoring = await self._definition(directory)
-        text = options.dockerfile_text.decode(errors="replace")
-        registries = set()
-        for name in images_in(text, options.arguments, options.target).values():
-            # The worker refuses invalid names.
-            with suppress(ValueError):
-                registries.add(ImageReference.parse(name).host)
-        options.registry_auths.update(await client.credentials(session, sorted(registries)))
-        options.secrets.update(await client.secrets(session, secrets_in(text)))
-        async with ssh.agents(session, ssh_agents_in(text)) as agents:
-            options.ssh_agents.update(agents)
-            return await self._built(agent, options, directory.tar(client.patterns_of(ignoring)))
-
-    async def _built(
-        self, agent: AgentAsyncStub, options: BuildImageRequest.Options, context: AsyncIterator[bytes]
-    ) -> Image:
-        async def requests() -> AsyncIterator[BuildImageRequest]:
-            yield BuildImageRequest(options=options)
-            await self._progress.tell(self._steps.begin("[internal] load build context"))
-            for note in self._wanted.notes:
-                await self._progress.tell(self._steps.note(note))
-            size = 0
-            async for part in context:
-                size += len(part)
-                yield BuildImageRequest(data=part)
-            await self._progress.tell(self._steps.did("transferring context:", size))
-
-        going = agent.BuildImage(requests())
+            contexts = {"": client.upload(session, wanted.upload)}
+        else:
+            directory = client.Directory(await self._sessions.of(wanted.context_session), wanted.context_directory)
+            options.dockerfile_text, ignoring = await self._definition(directory)
+            contexts = {"": directory.tar(client.patterns_of(ignoring))}
+        for name, (shared_over, key) in wanted.shared.items():
+            directory = client.Directory(await self._sessions.of(shared_over), key)
+            ignoring = (await directory.read([_IGNORING], LARGEST)).get(_IGNORING, b"")
+            contexts[name] = directory.tar(client.patterns_of(ignoring))
+        answers: asyncio.Queue[BuildImageRequest | None] = asyncio.Queue()
+        going = agent.BuildImage(self._requests(options, contexts, answers))
         image = Image()
-        try:
+        async with AsyncExitStack() as stack:
+            stack.callback(answers.put_nowait, None)
+            stack.callback(going.cancel)
             async for message in going:
                 if message.HasField("image"):
                     image = message.image
+                elif message.HasField("question"):
+                    answer = BuildImageRequest.Answer(value=await _answer(message.question, session, stack))
+                    answers.put_nowait(BuildImageRequest(answer=answer))
                 else:
                     await self._progress.tell(self._steps.output(message.output))
-        finally:
-            going.cancel()
         for done in (f"writing image {image.id}", *(f"naming to {name}" for name in image_names(options))):
             await self._progress.tell(self._steps.did(done))
         return image
+
+    async def _requests(
+        self,
+        options: BuildImageRequest.Options,
+        contexts: Mapping[str, AsyncIterator[bytes]],
+        answers: asyncio.Queue[BuildImageRequest | None],
+    ) -> AsyncIterator[BuildImageRequest]:
+        yield BuildImageRequest(options=options)
+        await self._progress.tell(self._steps.begin("[internal] load build context"))
+        for note in self._wanted.notes:
+            await self._progress.tell(self._steps.note(note))
+        size = 0
+        for name, context in contexts.items():
+            if name:
+                yield BuildImageRequest(context=name)
+            async for part in context:
+                size += len(part)
+                yield BuildImageRequest(data=part)
+        await self._progress.tell(self._steps.did("transferring context:", size))
+        yield BuildImageRequest(end=True)
+        while (answer := await answers.get()) is not None:
+            yield answer
 
     async def _definition(self, context: client.Directory) -> tuple[bytes, bytes]:
         """The Dockerfile, and what its .dockerignore says. Raises InvalidArgument."""
@@ -106,6 +116,19 @@ class Building:
         if own not in found:
             found |= await context.read([_IGNORING], LARGEST)
         return found[name], found.get(own, found.get(_IGNORING, b""))
+
+
+async def _answer(question: BuildQuestion, session: grpc.aio.Channel, stack: AsyncExitStack) -> bytes | None:
+    """None if the client has no such thing. The socket of an SSH agent lasts as long as the stack."""
+    name = question.name
+    if question.kind == BuildQuestion.KIND_SECRET:
+        return (await client.secrets(session, [name])).get(name)
+    found = {}
+    if question.kind == BuildQuestion.KIND_SSH_AGENT:
+        found = await stack.enter_async_context(ssh.agents(session, [name]))
+    elif question.kind == BuildQuestion.KIND_CREDENTIALS:
+        found = await client.credentials(session, [name])
+    return found[name].encode() if name in found else None
 
 
 def image_names(options: BuildImageRequest.Options) -> list[str]:

@@ -1,4 +1,4 @@
-"""A build's progress as BuildKit's clients show it: steps with their output, from what buildah writes."""
+"""A build's progress as BuildKit's clients show it: steps with their output, from what the builder writes."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _STEP = re.compile(rb"(?:\[(?P<stage>\d+)/(?P<stages>\d+)\] )?STEP (?P<step>\d+)
 _STAGE = re.compile(r"FROM\s.*\sAS\s+(?P<name>\S+)\s*", re.IGNORECASE)
 _CACHED = b"--> Using cache "
 _COMMIT = re.compile(rb"(?:\[(?P<stage>\d+)/(?P<stages>\d+)\] )?COMMIT.*")
-# Ids, and what the error says again.
-_SILENT = re.compile(rb"--> [0-9a-f]{11,}|subprocess exited with status \d+|Error: building at STEP .*")
+# Ids of layers.
+_SILENT = re.compile(rb"--> [0-9a-f]{11,}")
 # How a line begins that may be one of the above.
-_TELLING = (b"STEP ", b"[", b"-->", b"COMMIT", b"subprocess ", b"Error: ")
+_TELLING = (b"STEP ", b"[", b"-->", b"COMMIT")
 _EXPORTING = "exporting to image"
 # Messages that wait for the client to read them.
 _MOST = 256
@@ -59,9 +59,8 @@ class Steps:
         self._build = build
         self._count = 0
         self._step: Vertex | None = None
-        # Stages by number: buildah may interrupt one for another. b"" is the only one.
+        # Stages by number: one may be interrupted for another that its ONBUILD instructions need. b"" is the only one.
         self._stages: dict[bytes, str] = {}
-        self._is_last = False
         # An incomplete line that may tell of a step, and whether a line of output is incomplete.
         self._rest = b""
         self._within = False
@@ -110,7 +109,7 @@ class Steps:
         return answer
 
     def output(self, data: bytes) -> StatusResponse:
-        """What buildah has written."""
+        """What the builder has written."""
         answer = StatusResponse()
         for line in (self._rest + data).splitlines(keepends=True):
             self._rest = b""
@@ -136,14 +135,11 @@ class Steps:
                 named = _STAGE.fullmatch(instruction)
                 unnamed = f"stage-{int(number) - 1}" if number else ""
                 self._stages[number] = named["name"] if named else unnamed
-            self._is_last = (found["step"], found["stage"]) == (found["steps"], found["stages"])
             place = f"{self._stages.get(number, '')} {int(found['step'])}/{int(found['steps'])}".strip()
             answer.MergeFrom(self.begin(f"[{place}] {instruction}"))
         elif text.startswith(_CACHED):
             if self._step is not None:
                 self._step.cached = True
-            if self._is_last:
-                answer.MergeFrom(self.begin(_EXPORTING))
         elif found := _COMMIT.fullmatch(text):
             if found["stage"] == found["stages"]:
                 answer.MergeFrom(self.begin(_EXPORTING))
@@ -156,7 +152,7 @@ class Steps:
 
 
 def _may_be_builder_line(begun: bytes) -> bool:
-    """Whether an incomplete line may be one of buildah's own."""
+    """Whether an incomplete line may be one of the builder's own."""
     return any(begun.startswith(word) or word.startswith(begun) for word in _TELLING)
 
 

@@ -8,35 +8,36 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from flota.gateway.buildkit.messages_pb2 import FrontendRequest, SolveRequest, TypeAndAttributes
+from flota.gateway.translation.build import HOST_GATEWAY, size_of
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.v1.local_pb2 import BuildImageRequest
 
 _DOCKERFILE = "dockerfile.v0"
+_LOCAL = "local:"
 _UPLOAD = "http://buildkit-session/"
 # Attribute → values that change nothing.
 _USUAL: Mapping[str, tuple[str, ...]] = {
-    "force-network-mode": ("", "default", "host", "sandbox"),
+    "force-network-mode": ("", "default", "host", "none", "sandbox"),
     "multi-platform": ("", "false", "0"),
     "hostname": ("",),
     "cgroup-parent": ("",),
-    **dict.fromkeys(("shm-size", "memory", "memswap", "cpushares", "cpuperiod", "cpuquota"), ("", "0")),
+    **dict.fromkeys(("memory", "memswap", "cpushares", "cpuperiod", "cpuquota"), ("", "0")),
     **dict.fromkeys(("cpusetcpus", "cpusetmems"), ("",)),
 }
 _WHY = {
-    "force-network-mode": "builds are on the node's own network",
+    "force-network-mode": "allowed are default, host and none",
     "multi-platform": "one platform at a time is built",
 }
 # Read below, or of no effect: hints for BuildKit's cache, and what provenance attestations would tell.
 _KNOWN = {
     "filename", "target", "platform", "no-cache", "image-resolve-mode", "add-hosts", "ulimit", "context", "contextkey",
-    "dockerfilekey", "cache-imports", "cache-from", "frontend.caps",
+    "dockerfilekey", "cache-imports", "cache-from", "frontend.caps", "shm-size",
 }  # fmt: skip
-_KNOWN_PREFIXES = ("build-arg:", "label:", "local-sessionid:", "sharedkey:", "vcs:")
+_KNOWN_PREFIXES = ("build-arg:", "context:", "label:", "local-sessionid:", "sharedkey:", "vcs:")
 _REFUSED_PREFIXES = {
-    "context:": "additional build contexts are not supported",
     "input:": "the result of another build cannot be the context",
     "attest:": "attestations are not supported",
 }
@@ -66,6 +67,8 @@ class Wanted:
     upload: str
     # Lines for the user.
     notes: tuple[str, ...]
+    # Further contexts that the client shares, by name: the session and the directory.
+    shared: Mapping[str, tuple[str, str]] = field(default_factory=dict)
 
 
 def wanted(solve: SolveRequest, frontend: FrontendRequest) -> Wanted:
@@ -82,13 +85,19 @@ def wanted(solve: SolveRequest, frontend: FrontendRequest) -> Wanted:
         raise Unsupported("source policies are not supported")
     given = frontend.attributes
     _check(given)
+    contexts = _named(given, "context:")
+    local = {name: value.removeprefix(_LOCAL) for name, value in contexts.items() if value.startswith(_LOCAL)}
     options = BuildImageRequest.Options(
         references=_names(solve),
         arguments=_named(given, "build-arg:"),
         labels=_named(given, "label:"),
         target=given.get("target", ""),
         pull=given.get("image-resolve-mode", "") == "pull",
-        no_cache="no-cache" in given,
+        no_cache=given.get("no-cache") == "",
+        no_cache_stages=_texts(given, "no-cache"),
+        contexts=contexts | dict.fromkeys(local, ""),
+        network=given.get("force-network-mode", "").replace("sandbox", "default"),
+        shm_size_bytes=size_of("shm-size", given.get("shm-size", "")),
         platform=given.get("platform", ""),
         hosts=[_host(text) for text in _texts(given, "add-hosts")],
         ulimits=_texts(given, "ulimit"),
@@ -107,6 +116,7 @@ def wanted(solve: SolveRequest, frontend: FrontendRequest) -> Wanted:
         context_session=given.get(f"local-sessionid:{context}", solve.session),
         upload=upload.removeprefix(_UPLOAD),
         notes=tuple(_notes(solve, given)),
+        shared={name: (given.get(f"local-sessionid:{key}", solve.session), key) for name, key in local.items()},
     )
 
 
@@ -123,8 +133,6 @@ def _check(given: Mapping[str, str]) -> None:
                 raise Unsupported(f"invalid {name} {value!r}: {_WHY.get(name, 'that is not supported')}")
         elif name not in _KNOWN and not name.startswith(_KNOWN_PREFIXES) and value:
             raise Unsupported(f"invalid {name} {value!r}: that is not supported")
-    if given.get("no-cache", ""):
-        raise Unsupported(f"invalid no-cache {given['no-cache']!r}: only for all stages at once")
     if "," in given.get("platform", ""):
         raise Unsupported(f"invalid platform {given['platform']!r}: one platform at a time is built")
 
@@ -170,4 +178,4 @@ def _host(text: str) -> str:
     name, equals, address = text.partition("=")
     if not equals:
         raise InvalidArgument.of("add-hosts", text, "NAME=ADDRESS is needed")
-    return f"{name}:{address}"
+    return f"{name}:{'host-gateway' if address == HOST_GATEWAY else address}"

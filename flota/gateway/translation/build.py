@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -15,8 +16,8 @@ from flota.v1.local_pb2 import BuildImageRequest, GetBuildCacheResponse, Image
 # The id of the build cache, which is listed as one entry.
 CACHE = "flota"
 CACHE_DESCRIPTION = "steps of former builds"
-# The node's address in builds, which are on the node's own network.
-HOST_GATEWAY = "127.0.0.1"
+# buildx replaces `host-gateway` with an address that it is told. This one is no host's (RFC 7600), and is changed back.
+HOST_GATEWAY = "192.0.0.8"
 # The value of `remote` when the client gives the context over its session.
 OF_SESSION = "client-session"
 # Its value when another request has it.
@@ -26,16 +27,16 @@ _NOTHING = ("", "0", "null", "[]", "{}")
 _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
     "version": ("", "1", "2"),
     "remote": ("", OF_SESSION),
-    "networkmode": ("", "default", "host"),
+    "networkmode": ("", "default", "bridge", "host", "none"),
     "isolation": ("", "default"),
     "squash": ("", "0", "false"),
-    **dict.fromkeys(("memory", "memswap", "cpushares", "cpuperiod", "cpuquota", "shmsize"), _NOTHING),
+    **dict.fromkeys(("memory", "memswap", "cpushares", "cpuperiod", "cpuquota"), _NOTHING),
     **dict.fromkeys(("cpusetcpus", "cpusetmems", "cgroupparent"), _NOTHING),
     **dict.fromkeys(("securityopt", "outputs"), _NOTHING),
 }
 _WHY = {
     "remote": "send the context itself",
-    "networkmode": "builds are on the node's own network",
+    "networkmode": "allowed are default, host and none",
 }
 
 
@@ -65,6 +66,8 @@ def options(
         registry_auths=dict(_credentials(registries)),
         hosts=[_host(text) for text in hosts if text],
         ulimits=_ulimits(query.get("ulimits", "")),
+        network=query.get("networkmode", "").strip().replace("bridge", "default"),
+        shm_size_bytes=size_of("shmsize", query.get("shmsize", "")),
     )
 
 
@@ -118,10 +121,18 @@ def made(image: Image, names: Sequence[str]) -> Iterator[dict[str, Any]]:
 
 
 def _host(text: str) -> str:
-    name, colon, address = text.partition(":")
-    if not colon:
+    if ":" not in text:
         raise InvalidArgument.of("extrahosts", text, "NAME:ADDRESS is needed")
-    return f"{name}:{HOST_GATEWAY if address == 'host-gateway' else address}"
+    return text
+
+
+def size_of(name: str, text: str) -> int:
+    """A number of bytes; 0 if there is none. Raises InvalidArgument."""
+    if text.strip() in _NOTHING:
+        return 0
+    if not re.fullmatch(r"[0-9]{1,18}", text):
+        raise InvalidArgument.of(name, text, "a number of bytes is needed")
+    return int(text)
 
 
 def _ulimits(text: str) -> list[str]:

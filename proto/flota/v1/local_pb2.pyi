@@ -729,6 +729,26 @@ class BuildImageRequest(_message.Message):
             def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
             def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+        @_typing.final
+        class ContextsEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
         REFERENCES_FIELD_NUMBER: _builtins.int
         DOCKERFILE_FIELD_NUMBER: _builtins.int
         ARGUMENTS_FIELD_NUMBER: _builtins.int
@@ -743,6 +763,11 @@ class BuildImageRequest(_message.Message):
         HOSTS_FIELD_NUMBER: _builtins.int
         ULIMITS_FIELD_NUMBER: _builtins.int
         SSH_AGENTS_FIELD_NUMBER: _builtins.int
+        CONTEXTS_FIELD_NUMBER: _builtins.int
+        NETWORK_FIELD_NUMBER: _builtins.int
+        NO_CACHE_STAGES_FIELD_NUMBER: _builtins.int
+        SHM_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+        ANSWERS_FIELD_NUMBER: _builtins.int
         dockerfile: _builtins.str
         """Path within the context; empty = Dockerfile."""
         target: _builtins.str
@@ -757,6 +782,12 @@ class BuildImageRequest(_message.Message):
         """The Dockerfile's text. Then `dockerfile` is not read, and the context comes without what its .dockerignore
         excludes: that file is an ordinary one.
         """
+        network: _builtins.str
+        """Of RUN instructions: default (the node's network `bridge`; also if empty), host or none."""
+        shm_size_bytes: _builtins.int
+        """Of /dev/shm in RUN instructions; 0 = 64 MiB."""
+        answers: _builtins.bool
+        """The client sends `end` after the contexts, and then answers questions for what these options do not have."""
         @_builtins.property
         def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """name[:tag] of what is built; none = only its id."""
@@ -787,6 +818,16 @@ class BuildImageRequest(_message.Message):
         def ssh_agents(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
             """For `RUN --mount=type=ssh,id=NAME`, by name: unix sockets of SSH agents on this node."""
 
+        @_builtins.property
+        def contexts(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+            """Further contexts, by the name of the stage or image that each replaces: docker-image://IMAGE, the address of a Git
+            repository or an archive, or empty for one whose files are sent after `context`.
+            """
+
+        @_builtins.property
+        def no_cache_stages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Stages whose steps are done anew."""
+
         def __init__(
             self,
             *,
@@ -804,38 +845,124 @@ class BuildImageRequest(_message.Message):
             hosts: _abc.Iterable[_builtins.str] | None = ...,
             ulimits: _abc.Iterable[_builtins.str] | None = ...,
             ssh_agents: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            contexts: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            network: _builtins.str = ...,
+            no_cache_stages: _abc.Iterable[_builtins.str] | None = ...,
+            shm_size_bytes: _builtins.int = ...,
+            answers: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "dockerfile_text", b"dockerfile_text"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "arguments", b"arguments", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "hosts", b"hosts", "labels", b"labels", "no_cache", b"no_cache", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "secrets", b"secrets", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "hosts", b"hosts", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__dockerfile_text: _TypeAlias = _typing.Literal["dockerfile_text"]  # noqa: Y015
         _WhichOneofArgType__dockerfile_text: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text"]  # noqa: Y015
         def WhichOneof(self, oneof_group: _WhichOneofArgType__dockerfile_text) -> _WhichOneofReturnType__dockerfile_text | None: ...
 
+    @_typing.final
+    class Answer(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        VALUE_FIELD_NUMBER: _builtins.int
+        value: _builtins.bytes
+        """Unset if the client has no such thing."""
+        def __init__(
+            self,
+            *,
+            value: _builtins.bytes | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+        _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
+
     OPTIONS_FIELD_NUMBER: _builtins.int
     DATA_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    ANSWER_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     """Then the context: a tar, plain or compressed."""
+    context: _builtins.str
+    """The data after this is the further context of this name."""
+    end: _builtins.bool
+    """All contexts are complete."""
     @_builtins.property
     def options(self) -> Global___BuildImageRequest.Options:
         """First."""
+
+    @_builtins.property
+    def answer(self) -> Global___BuildImageRequest.Answer:
+        """To the last BuildQuestion."""
 
     def __init__(
         self,
         *,
         options: Global___BuildImageRequest.Options | None = ...,
         data: _builtins.bytes = ...,
+        context: _builtins.str = ...,
+        end: _builtins.bool = ...,
+        answer: Global___BuildImageRequest.Answer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "options", b"options", "part", b"part"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "context", b"context", "data", b"data", "end", b"end", "options", b"options", "part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "options", b"options", "part", b"part"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "context", b"context", "data", b"data", "end", b"end", "options", b"options", "part", b"part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["options", "data"]  # noqa: Y015
+    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["options", "data", "context", "end", "answer"]  # noqa: Y015
     _WhichOneofArgType_part: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_part) -> _WhichOneofReturnType_part | None: ...
 
 Global___BuildImageRequest: _TypeAlias = BuildImageRequest  # noqa: Y015
+
+@_typing.final
+class BuildQuestion(_message.Message):
+    """BuildQuestion asks a client for something when a step needs it: its name may come from a variable or a base image."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[BuildQuestion._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: BuildQuestion._Kind.ValueType  # 0
+        KIND_SECRET: BuildQuestion._Kind.ValueType  # 1
+        """The content of the secret with this id."""
+        KIND_SSH_AGENT: BuildQuestion._Kind.ValueType  # 2
+        """The socket, on this node, of the SSH agent with this id."""
+        KIND_CREDENTIALS: BuildQuestion._Kind.ValueType  # 3
+        """Credentials for this registry, as in registry_auths."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: BuildQuestion.Kind.ValueType  # 0
+    KIND_SECRET: BuildQuestion.Kind.ValueType  # 1
+    """The content of the secret with this id."""
+    KIND_SSH_AGENT: BuildQuestion.Kind.ValueType  # 2
+    """The socket, on this node, of the SSH agent with this id."""
+    KIND_CREDENTIALS: BuildQuestion.Kind.ValueType  # 3
+    """Credentials for this registry, as in registry_auths."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    kind: Global___BuildQuestion.Kind.ValueType
+    name: _builtins.str
+    def __init__(
+        self,
+        *,
+        kind: Global___BuildQuestion.Kind.ValueType = ...,
+        name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BuildQuestion: _TypeAlias = BuildQuestion  # noqa: Y015
 
 @_typing.final
 class GetBuildCacheRequest(_message.Message):
@@ -922,18 +1049,24 @@ class BuildImageMessage(_message.Message):
 
     OUTPUT_FIELD_NUMBER: _builtins.int
     IMAGE_FIELD_NUMBER: _builtins.int
+    QUESTION_FIELD_NUMBER: _builtins.int
     output: _builtins.bytes
     @_builtins.property
     def image(self) -> Global___Image: ...
+    @_builtins.property
+    def question(self) -> Global___BuildQuestion:
+        """Only if the options say that the client answers."""
+
     def __init__(
         self,
         *,
         output: _builtins.bytes = ...,
         image: Global___Image | None = ...,
+        question: Global___BuildQuestion | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "question", b"question"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "output", b"output"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "output", b"output", "question", b"question"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

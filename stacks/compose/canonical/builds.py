@@ -14,6 +14,7 @@ _BUILD = fields(
         # null: the value comes from the environment of the build command.
         "args": pairs(None),
         "labels": pairs(),
+        "additional_contexts": pairs(),
         **dict.fromkeys(("context", "dockerfile", "dockerfile_inline", "network", "target"), text),
         **dict.fromkeys(("no_cache", "privileged", "pull"), flag),
         **dict.fromkeys(("cache_from", "cache_to", "platforms", "tags"), unique_texts),
@@ -38,6 +39,10 @@ def build(folder: str) -> Reader:
             made.put("context", text(value, spot))
         context = made.get("context") or "."
         made.put("context", context if is_remote(context) else absolute(context, folder))
+        further = made.get("additional_contexts", {})
+        for name, given in list(further.items()):
+            if not is_remote(given) and not given.startswith("service:"):
+                further[name] = absolute(given, folder)
         return made
 
     return read

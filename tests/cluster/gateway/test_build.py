@@ -1,4 +1,4 @@
-"""Images built on a node by buildah: with docker's own client, with docker-py, with `flota image build`."""
+"""Images built on a node: with docker's own client, with docker-py, with `flota image build`."""
 
 import io
 import os
@@ -20,7 +20,6 @@ from tests.needs import TOOLS, require
 pytestmark = [
     pytest.mark.timeout(600),
     pytest.mark.xdist_group("gateway"),
-    pytest.mark.needs("buildah"),
 ]
 BUILDX = ROOT / ".cache/buildx/bin"
 DOCKERFILE = """
@@ -123,7 +122,8 @@ def test_clients_with_buildx_need_no_setting(swarm: Lab, client: Any, project: P
     assert "[2/3] COPY . /context" in said
     assert "naming to docker.io/library/newest:1" in said
     greeting = client.containers.run("newest:1", "cat /greeting", remove=True).decode()
-    assert greeting.startswith("12345192.0.2.7\tfar\n")
+    assert greeting.startswith("12345")
+    assert "\n192.0.2.7 far\n" in greeting
     assert greeting.endswith("\nkept\n")
     # Both at once: they share a session for the files, and each has one for its secrets.
     (project / "compose.yml").write_text("""
@@ -141,6 +141,17 @@ secrets: {token: {file: ../token}}
 """)
     docker("buildx", "bake", "-f", "compose.yml", "--allow", "fs.read=..")
     assert [client.images.get(name).labels for name in ("one:1", "two:1")] == [{"a": "b"}, {}]
+    (project.parent / "more").mkdir()
+    (project.parent / "more/file").write_text("further")
+    (project / "Dockerfile").write_text(
+        "FROM busybox\nARG ID=token\nCOPY --from=more file /seen\n"
+        "RUN --mount=type=secret,id=$ID,env=T echo $T $(grep node /etc/hosts) $(ls /sys/class/net) >>/seen\n"
+        "RUN --network=none ls /sys/class/net >>/seen\n"
+    )
+    more = ("--build-context", "more=../more", "--add-host", "node:host-gateway")
+    docker("build", "-t", "newest:2", "--secret", "id=token,src=../token", *more, ".")
+    seen = client.containers.run("newest:2", "cat /seen", remove=True)
+    assert seen == b"further12345 172.17.0.1 node eth0 lo\nlo\n"
     (project / "Dockerfile").write_text("FROM busybox\nRUN echo before; exit 7\n")
     said = docker("buildx", "build", "--load", "--progress", "plain", ".", status=1)
     assert "before\n" in said

@@ -14,7 +14,6 @@ from tests.needs import require
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.needs("buildah"),
 ]
 ROOT = Path(__file__).resolve().parents[3]
 EXAMPLE = ROOT / "stacks/examples/microservices"

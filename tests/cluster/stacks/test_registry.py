@@ -26,7 +26,7 @@ NAME = "localhost:5000/shop/box:1"
 
 pytestmark = [
     pytest.mark.timeout(600),
-    pytest.mark.needs("buildah", "docker-registry"),
+    pytest.mark.needs("docker-registry"),
 ]
 
 

@@ -34,7 +34,7 @@ def test_what_is_asked_for() -> None:
 
 def test_hosts_and_ulimits() -> None:
     given = options({"ulimits": '[{"Name": "nofile", "Hard": 2, "Soft": 1}]'}, [], "", ["a:::1", "b:host-gateway"])
-    assert (list(given.hosts), list(given.ulimits)) == (["a:::1", "b:127.0.0.1"], ["nofile=1:2"])
+    assert (list(given.hosts), list(given.ulimits)) == (["a:::1", "b:host-gateway"], ["nofile=1:2"])
     for query, hosts in (({"ulimits": '[{"Name": "x"}]'}, []), ({"ulimits": "x"}, []), ({}, ["a"])):
         with pytest.raises(InvalidArgument, match="is needed"):
             options(query, [], "", hosts)
@@ -52,7 +52,7 @@ def test_credentials_are_by_host() -> None:
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("remote", "https://example.com/a.git"), ("networkmode", "none"), ("memory", "1000000"),
+        ("remote", "https://example.com/a.git"), ("networkmode", "front"), ("memory", "1000000"),
         ("version", "3"), ("squash", "1"), ("outputs", '[{"Type": "local"}]'),
     ],
 )  # fmt: skip

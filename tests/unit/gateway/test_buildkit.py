@@ -41,7 +41,7 @@ from flota.gateway.endpoints import build as building
 from flota.gateway.endpoints import buildkit
 from flota.gateway.server import application
 from flota.rpc.errors import FailedPrecondition, Unsupported
-from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, Image
+from flota.v1.local_pb2 import BuildImageMessage, BuildImageRequest, BuildQuestion, Image
 
 SESSION = "a1b2"
 DOCKERFILE = b"FROM reg:5000/base\nRUN --mount=type=secret,id=token --mount=type=secret,id=none true\n"
@@ -61,6 +61,16 @@ class Worker:
             if request.HasField("options"):
                 self.options = request.options
             self.data += request.data
+            if request.end:
+                break
+        secret, credentials = BuildQuestion.KIND_SECRET, BuildQuestion.KIND_CREDENTIALS
+        for kind, name in ((secret, "token"), (secret, "none"), (credentials, "reg:5000")):
+            yield BuildImageMessage(question=BuildQuestion(kind=kind, name=name))
+            answer = (await anext(requests)).answer
+            if answer.HasField("value") and kind == secret:
+                self.options.secrets[name] = answer.value
+            elif answer.HasField("value"):
+                self.options.registry_auths[name] = answer.value.decode()
         yield BuildImageMessage(output=b"STEP 1/2: FROM reg:5000/base\nSTEP 2/2: RUN true\nhello\n")
         if self.fails:
             raise FailedPrecondition("the build failed: exit status 7")
@@ -363,6 +373,15 @@ def test_what_is_asked_for() -> None:
     assert (dict(full.options.labels), list(full.options.ulimits)) == ({"a": "b=c"}, ["nofile=1:2", "x=3"])
 
 
+def test_further_contexts_and_settings_of_run() -> None:
+    given = {"context:a": "local:dir", "context:b": "docker-image://b:1", "no-cache": "one,two", "shm-size": "10"}
+    found = wanted(MOBY, request(**given, **{"force-network-mode": "none", "add-hosts": "node=192.0.0.8"}))
+    assert (dict(found.options.contexts), found.shared) == ({"a": "", "b": "docker-image://b:1"}, {"a": ("s", "dir")})
+    assert (found.options.no_cache, found.options.no_cache_stages) == (False, ["one", "two"])
+    assert (found.options.network, found.options.shm_size_bytes) == ("none", 10)
+    assert found.options.hosts == ["node:host-gateway"]
+
+
 def test_caches_of_others_are_not_used_and_that_is_said() -> None:
     solve = SolveRequest(exporter="moby", cache=CacheOptions(exports=[TypeAndAttributes(type="inline")]))
     notes = wanted(solve, request(**{"cache-from": "a"})).notes
@@ -372,8 +391,8 @@ def test_caches_of_others_are_not_used_and_that_is_said() -> None:
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("no-cache", "stage"), ("platform", "linux/amd64,linux/arm64"), ("force-network-mode", "none"),
-        ("shm-size", "10"), ("context:other", "local:other"), ("attest:sbom", "true"), ("context", "https://a/b.git"),
+        ("platform", "linux/amd64,linux/arm64"), ("force-network-mode", "front"),
+        ("memory", "10"), ("attest:sbom", "true"), ("context", "https://a/b.git"),
         ("never-heard-of", "1"),
     ],
 )  # fmt: skip
@@ -403,7 +422,6 @@ def test_patterns_are_relative_to_the_context() -> None:
     assert patterns_of(b"a/../b/\r\n\n/c\n #d\n!e\n**/*.log\n.\n") == ["b", "c", "#d", "!e", "**/*.log", "."]
 
 
-# Written by buildah 1.28.
 RECORDED = b"""[1/3] STEP 1/2: FROM busybox AS made
 [1/3] STEP 2/2: RUN printf 50; printf '\\r100\\n'
 50\r100

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from flota.worker.images.gc_policy import Disk, Rules, choose, freed
-from flota.worker.images.index import ImageRecord, Index, LayerRecord
+from flota.worker.images.gc_policy import CacheMount, Disk, Garbage, Rules, choose, freed, garbage
+from flota.worker.images.index import ImageRecord, Index, LayerRecord, StepRecord
 
 DAY = 86400.0
 NOW = 100 * DAY
@@ -15,7 +15,7 @@ IMAGES = {
     "old": ImageRecord(layers=("base", "a"), pulled=True, used=NOW - 30 * DAY),
     "older": ImageRecord(layers=("b",), pulled=True, used=NOW - 40 * DAY),
     "new": ImageRecord(layers=("base", "c"), pulled=True, used=NOW - 3600),
-    "loaded": ImageRecord(layers=("d",), used=0.0),
+    "loaded": ImageRecord(tags=frozenset({"app:1"}), layers=("d",), used=0.0),
 }
 INDEX = Index(IMAGES, LAYERS)
 
@@ -37,6 +37,28 @@ def test_a_full_disk_takes_the_oldest_until_there_is_room(used: int, gone: list[
 def test_a_full_disk_does_not_take_what_has_just_come() -> None:
     images = IMAGES | {"new": replace(IMAGES["new"], used=NOW - 1)}
     assert "new" not in choose(Index(images, LAYERS), (), Rules(), Disk(100, 100), NOW)
+
+
+def test_an_image_that_has_lost_its_name_goes_when_the_disk_is_full() -> None:
+    built = Index({"first": replace(IMAGES["loaded"], used=NOW - 30)}, LAYERS)
+    assert choose(built, (), Rules(), Disk(100, 100), NOW) == []
+    rebuilt = built.with_image("second", IMAGES["loaded"], {})
+    assert choose(rebuilt, (), Rules(), Disk(100, 100), NOW) == ["first"]
+    assert choose(rebuilt, (), Rules(max_age=1), EMPTY, NOW) == []
+
+
+def test_steps_cache_mounts_and_images_go_in_one_order() -> None:
+    steps = {
+        "stale": StepRecord("d", 0, NOW - 8 * DAY),
+        "shared with an image that stays": StepRecord("d", 0, NOW - 5 * DAY),
+        "own": StepRecord("a", 0, NOW - 4 * DAY),
+        "recent": StepRecord("b", 0, NOW - 60),
+    }
+    index = Index({name: IMAGES[name] for name in ("new", "loaded")}, LAYERS, steps=steps)
+    mounts = {"packages": CacheMount(NOW - DAY, 5)}
+    assert garbage(index, (), mounts, Rules(), EMPTY, NOW) == Garbage(steps=["stale"])
+    assert garbage(index, (), mounts, Rules(), Disk(95, 100), NOW) == Garbage([], ["stale", "own"], ["packages"])
+    assert garbage(index, (), mounts, Rules(), Disk(96, 100), NOW) == Garbage(["new"], ["stale", "own"], ["packages"])
 
 
 def test_no_rule_for_the_disk() -> None:

@@ -261,7 +261,7 @@ async def test_a_full_disk_keeps_no_store_from_starting(store: ImageStore, monke
     def full(path: Path, data: bytes) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("flota.worker.images.index.write_durably", full)
+    monkeypatch.setattr("flota.worker.images.files.write_durably", full)
     store = ImageStore(file.parent)
     await store.start()
     assert [one.id for one in store.images()] == [ONE.id]

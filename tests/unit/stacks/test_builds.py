@@ -66,6 +66,7 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
         arguments={"A": "1", "HERE": "yes"},
         labels={"l": "2"},
         secrets={"token": b"t0k", "other": b"t0k"},
+        network="host",
     )
 
 
@@ -73,7 +74,7 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
     ("build", "said"),
     [
         ("{context: ., ssh: [default]}", "build.ssh: builds have no ssh: leave it out"),
-        ("{context: ., network: none}", "build.network: builds have no network"),
+        ("{context: ., network: front}", "build.network: builds have no network"),
         ("https://example.com/a.git", "build.context: only a folder of this machine can be built"),
         ("{platforms: [linux/amd64, linux/arm64]}", "build.platforms: a node builds for itself only"),
         ("{dockerfile: a, dockerfile_inline: b}", "cannot both be given"),

@@ -1,0 +1,98 @@
+"""Patterns of .dockerignore, `COPY --exclude` and `COPY --parents`.
+
+They work as in Docker (moby's patternmatcher): Go's path matching, `**` for any number of directories, `!` for
+exceptions, the last match decides, and a pattern for a directory applies to everything in it.
+"""
+
+import posixpath
+import re
+from collections.abc import Iterable
+from itertools import accumulate
+
+IGNORING = ".dockerignore"
+_SPECIAL = re.compile(r"[*?\[\]\\]")
+_ONE = r"\\.|[^\\\]-]"
+_RANGE = re.compile(rf"({_ONE})(?:-({_ONE}))?", re.DOTALL)
+_TOKEN = re.compile(rf"\*\*/?|[*?]|\[(?P<not>\^?)(?P<class>(?:(?:{_ONE})(?:-(?:{_ONE}))?)+)\]|\\.|[^\[\\]", re.DOTALL)
+_WILD = {"*": "[^/]*", "?": "[^/]"}
+
+
+class Patterns:
+    """The paths that a list of patterns matches."""
+
+    def __init__(self, patterns: Iterable[str]) -> None:
+        """Raises ValueError for an invalid pattern."""
+        self._rules: list[tuple[re.Pattern[str], bool]] = []
+        for text in patterns:
+            pattern = text.removeprefix("!").strip()
+            if not pattern:
+                raise ValueError(f"invalid pattern {text!r}")
+            # Relative to the context, however it is written.
+            self._rules.append((_expression(posixpath.normpath(pattern).lstrip("/")), not text.startswith("!")))
+
+    @property
+    def has_exceptions(self) -> bool:
+        """Whether an exception may take files out of a matching directory."""
+        return not all(matches for _, matches in self._rules)
+
+    def __contains__(self, path: str) -> bool:
+        above = list(accumulate(path.split("/"), "{}/{}".format))
+        found = False
+        for expression, matches in self._rules:
+            if matches != found and any(expression.fullmatch(one) for one in above):
+                found = matches
+        return found
+
+
+class Ignored(Patterns):
+    """The files that a .dockerignore excludes."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        """Raises ValueError for an invalid pattern."""
+        try:
+            super().__init__(line.strip() for line in lines if line.strip() and not line.startswith("#"))
+        except ValueError as error:
+            raise ValueError(f"{error} in {IGNORING}") from None
+
+
+def has_wildcards(text: str) -> bool:
+    """Whether it has a *, ? or [ that is not escaped."""
+    return re.search(r"[*?\[]", re.sub(r"\\.", "", text)) is not None
+
+
+def name_pattern(pattern: str) -> re.Pattern[str]:
+    """For one component of a source of COPY, where ** is the same as *. Raises ValueError."""
+    return _expression(re.sub(r"\*+", "*", pattern))
+
+
+def _expression(pattern: str) -> re.Pattern[str]:
+    """Raises ValueError."""
+    if pattern.startswith("**") and not _SPECIAL.search(pattern, 2) and pattern[2:3] != "/":
+        # Only here is ** a part of a name: **.log
+        return re.compile(".*" + re.escape(pattern[2:]))
+    words = []
+    place = 0
+    while place < len(pattern):
+        found = _TOKEN.match(pattern, place)
+        if found is None:
+            raise ValueError(f"invalid pattern {pattern!r}")
+        place = found.end()
+        token = found[0]
+        if token.startswith("**"):
+            words.append(".*" if place == len(pattern) else "(?:.*/)?")
+        elif token in _WILD:
+            words.append(_WILD[token])
+        elif found["class"]:
+            words.append(_characters(found["not"], found["class"]))
+        else:
+            words.append(re.escape(token[-1]))
+    try:
+        return re.compile("".join(words), re.DOTALL)
+    except re.error:
+        raise ValueError(f"invalid pattern {pattern!r}") from None
+
+
+def _characters(negated: str, ranges: str) -> str:
+    """[a-z] as in Go: an unescaped - always means a range."""
+    found = ["-".join(re.escape(one[-1]) for one in each if one) for each in _RANGE.findall(ranges)]
+    return f"[{negated}{''.join(found)}]"

@@ -1,0 +1,150 @@
+"""A step comes from the cache only if everything that it depends on is the same."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from tests.cluster.building.node import Built, Link, Node, archive, tar_of
+
+# Each shows in the image what it has read. % is its place in the stage.
+STEPS = [
+    "COPY a /%",
+    "COPY dir /%",
+    "COPY --link dir/* /%/",
+    "COPY --parents dir/b /%/",
+    "COPY --exclude=b --chown=$NUMBER dir /%",
+    "COPY --chmod=7$NUMBER a /%",
+    "COPY link /%",
+    "ADD x.tgz /%",
+    "COPY <<END /%\n$WORD\nEND",
+    "COPY --from=other /out /%",
+    "COPY --from=base /etc/release /%",
+    "COPY --from=more m /%",
+    "ENV SEEN=$WORD",
+    "WORKDIR /w$WORD",
+    "RUN echo $WORD $SEEN $(pwd) $(cat /etc/release) >/%",
+    "RUN --mount=source=a,target=/m cp -p /m /%",
+    "RUN --mount=target=/m cp -a /m/dir /%",
+    "RUN --mount=from=other,source=/out,target=/m cp -a /m /%",
+    "RUN --mount=type=secret,id=key ls /run/secrets >/% 2>&1; true",
+]
+FILES = {"a": "1", "dir/": "", "dir/b": "1", "dir/c": "1", "link": Link("a"), "x.tgz": archive({"x": "1"}), "o": "1"}
+
+
+@dataclass(frozen=True)
+class Inputs:
+    files: dict[str, Any] = field(default_factory=lambda: FILES)
+    arguments: dict[str, str] = field(default_factory=lambda: {"WORD": "one", "NUMBER": "11"})
+    base: str = "one"
+    other: str = "RUN echo 1 >/out/made"
+    more: str = "1"
+    secrets: dict[str, bytes] = field(default_factory=dict)
+
+
+def _file(name: str, content: Any) -> Inputs:
+    return Inputs(files=FILES | {name: content})
+
+
+CHANGED = {
+    "content": _file("a", "2"),
+    "mode": _file("a", ("1", 0o755)),
+    "content in a directory": _file("dir/b", "2"),
+    "mode in a directory": _file("dir/c", ("1", 0o600)),
+    "mode of a directory": _file("dir/", ("", 0o700)),
+    "new file": _file("dir/d", "1"),
+    "empty directory": _file("dir/e/", ""),
+    "file becomes link": _file("dir/c", Link("b")),
+    "link": _file("link", Link("dir")),
+    "renamed": Inputs(files={name.replace("dir/c", "dir/z"): one for name, one in FILES.items()}),
+    "archive": _file("x.tgz", archive({"x": "2"})),
+    "argument": Inputs(arguments={"WORD": "two", "NUMBER": "11"}),
+    "argument in a flag": Inputs(arguments={"WORD": "one", "NUMBER": "22"}),
+    "base image": Inputs(base="two"),
+    "file of another stage": _file("o", "2"),
+    "command of another stage": Inputs(other="RUN echo 2 >/out/made"),
+    "owner in another stage": Inputs(other="RUN echo 1 >/out/made; chown 5 /out/made"),
+    "further context": Inputs(more="2"),
+    "secret is given": Inputs(secrets={"key": b"1"}),
+}
+
+
+def build(node: Node, steps: list[str], inputs: Inputs, **options: Any) -> Built:
+    node.run(node.images.tag(f"base:{inputs.base}", "base"))
+    lines = [f"FROM busybox AS other\nCOPY o /out/\n{inputs.other}\nFROM base\nARG WORD NUMBER"]
+    lines += [step.replace("%", f"step{number}") for number, step in enumerate(steps)]
+    given = {"arguments": inputs.arguments, "secrets": inputs.secrets, "sent": {"more": {"m": inputs.more}}}
+    return node.build("\n".join(lines), inputs.files, **given, **options)
+
+
+def test_after_any_change_the_cached_build_equals_one_without_a_cache(node: Node) -> None:
+    for version in ("one", "two"):
+        node.import_base(f"base:{version}", {"etc/release": version})
+
+    @settings(
+        max_examples=max(10, settings().max_examples // 10), deadline=None, suppress_health_check=list(HealthCheck)
+    )
+    @given(st.lists(st.sampled_from(STEPS), min_size=1, max_size=4), st.sampled_from(list(CHANGED)))
+    def check(steps: list[str], change: str) -> None:
+        first = build(node, steps, Inputs())
+        assert build(node, steps, Inputs()).id == first.id
+        cached = build(node, steps, CHANGED[change])
+        fresh = build(node, steps, CHANGED[change], no_cache=True)
+        assert (cached.files, cached.config) == (fresh.files, fresh.config)
+
+    check()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("change", CHANGED)
+def test_every_step_sees_every_change(node: Node, change: str) -> None:
+    for version in ("one", "two"):
+        node.import_base(f"base:{version}", {"etc/release": version})
+    for step in STEPS:
+        build(node, [step], Inputs())
+        cached, fresh = (build(node, [step], CHANGED[change], no_cache=anew) for anew in (False, True))
+        assert (cached.files, cached.config) == (fresh.files, fresh.config), step
+
+
+def test_what_a_step_does_not_read_keeps_it_cached(node: Node) -> None:
+    text = (
+        "FROM busybox AS other\nARG N\nRUN echo $N >/n; echo same >/out\nFROM busybox\nCOPY --exclude=c dir /d\n"
+        "COPY --from=other /out /\nLABEL a=$N\n"
+        "RUN --mount=source=a,target=/m --mount=from=other,source=out,target=/o true"
+    )
+    first = node.build(text, FILES, arguments={"N": "1"})
+    later = tar_of(FILES | {"dir/c": "2", "unread": ""}, owner=7, time=2_000_000)
+    assert node.build(text, later, arguments={"N": "2", "HTTP_PROXY": "proxy"}).id == first.id
+    assert node.build(text, FILES, arguments={"N": "1"}, no_cache_stages=["Other"]).output.count("Using cache") == 3
+
+
+def test_cache_mounts_last_until_the_cache_is_pruned(node: Node) -> None:
+    def seen(name: str, **options: Any) -> list[str]:
+        text = "FROM busybox\nARG N\nRUN --mount=type=cache,target=/cache echo >/cache/$N && ls /cache >/out"
+        return node.build(text, arguments={"N": name}, **options).text("/out").split()
+
+    assert (seen("a"), seen("b"), seen("c", no_cache=True)) == (["a"], ["a", "b"], ["c"])
+    assert node.run(node.builder.prune_cache()) > 0
+    assert node.run(node.builder.cache_status()).bytes == 0
+    assert seen("b") == ["b"]
+
+
+def test_steps_outlast_their_image_and_share_its_layers(node: Node) -> None:
+    text = "FROM busybox\nRUN date +%s >/shared"
+    first = node.build(text)
+    layers = set(node.images.layers_directory.iterdir())
+    node.run(node.images.remove(first.id))
+    assert node.build(text).id == first.id
+    assert set(node.images.layers_directory.iterdir()) <= layers
+
+
+def test_the_cache_of_earlier_releases_is_deleted(node: Node) -> None:
+    builds = node.directory / "state/builds"
+    for name in ("cache/storage/overlay/l", "build-0123/context", "gone-0123/storage"):
+        (builds / name).mkdir(parents=True)
+    (builds / "cache/unfinished").touch()
+    node.run(node.builder.start())
+    node.run(node.builder.stop())
+    assert {path.name for path in (*builds.iterdir(), *(builds / "cache").iterdir())} <= {"cache", "mounts"}

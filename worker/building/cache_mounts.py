@@ -1,0 +1,105 @@
+"""The directories of `RUN --mount=type=cache`, which last from build to build.
+
+    STATE/builds/cache/mounts/KEY-N/data    N counts the copies that `sharing=private` needs
+
+The time of KEY-N is that of its last use.
+"""
+
+import asyncio
+import hashlib
+import os
+import secrets
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from flota.base.background import to_the_end
+from flota.worker.images.unpack import total_size
+from flota.worker.runtime import mounts
+
+_ASIDE = "aside-"
+
+
+def key_of(*identity: object) -> str:
+    """The same for mounts that share their directory."""
+    return hashlib.sha256(ascii(identity).encode()).hexdigest()[:32]
+
+
+class CacheMounts:
+    """All that are in `directory`. Methods raise OSError."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._users: Counter[str] = Counter()
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def use(self, key: str, sharing: str, fill: Callable[[Path], Awaitable[None]]) -> AsyncGenerator[Path, None]:
+        """The directory, for as long as the block lasts. `fill` prepares a new one."""
+        names = (f"{key}-{number}" for number in count())
+        name = next(one for one in names if sharing != "private" or not self._users[one])
+        place = self._directory / name
+        lock = self._locks.setdefault(name, asyncio.Lock())
+        self._users[name] += 1
+        try:
+            async with lock:
+                if not place.exists():
+                    await self._create(place, fill)
+                if sharing == "locked":
+                    yield place / "data"
+                    return
+            yield place / "data"
+        finally:
+            self._users -= Counter([name])
+            with suppress(OSError):
+                os.utime(place)
+
+    async def _create(self, place: Path, fill: Callable[[Path], Awaitable[None]]) -> None:
+        new = self._aside()
+        self._users[new.name] += 1
+        try:
+            (new / "data").mkdir(parents=True)
+            await fill(new / "data")
+            new.rename(place)
+        finally:
+            del self._users[new.name]
+
+    def _aside(self) -> Path:
+        return self._directory / f"{_ASIDE}{secrets.token_hex(6)}"
+
+    def last_uses(self) -> dict[str, float]:
+        """Of those that no build uses now, by name, in seconds since 1970. Incomplete ones have 0."""
+        found = {}
+        with suppress(FileNotFoundError):
+            for place in self._directory.iterdir():
+                if not self._users[place.name]:
+                    found[place.name] = 0.0 if place.name.startswith(_ASIDE) else place.stat().st_mtime
+        return found
+
+    async def size(self, name: str = "") -> int:
+        """Bytes of one, or of all."""
+        return await asyncio.to_thread(total_size, self._directory / name)
+
+    async def remove(self, names: Collection[str]) -> int:
+        """Delete those of them that no build uses; the bytes freed."""
+        freed = 0
+        for name in names:
+            if self._users[name] or not (self._directory / name).exists():
+                continue
+            # The next build must not find a half-deleted one. Renaming needs no free block.
+            aside = (self._directory / name).rename(self._aside())
+            self._users[aside.name] += 1
+            try:
+                freed += await to_the_end(asyncio.to_thread(_delete, aside))
+            finally:
+                del self._users[aside.name]
+        return freed
+
+
+def _delete(directory: Path) -> int:
+    size = total_size(directory)
+    mounts.delete(directory)
+    return size

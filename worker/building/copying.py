@@ -1,0 +1,149 @@
+"""Writes the sources of COPY and ADD into a root file system, by BuildKit's rules.
+
+Links in the root are resolved within it; nothing may run in it meanwhile. Everything here blocks, and raises ValueError
+(for users) or OSError.
+"""
+
+import os
+import posixpath
+import shutil
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+
+from flota.specs.dockerfile.modes import octal_mode, parse_mode
+from flota.worker.building import archives
+from flota.worker.building.sources import Entry, Source, attributes_of
+from flota.worker.images.attributes import chown, set_time, set_xattr
+from flota.worker.runtime import rootfs_paths, users
+from flota.worker.runtime.rootfs_paths import resolve
+
+Owner = tuple[int, int]
+# Bytes that one archive of ADD may unpack to.
+_LARGEST_ARCHIVE = 256 << 30
+
+
+def owner_in(root: Path, wanted: str) -> Owner | None:
+    """USER[:GROUP] as numbers; None for an empty text. A number alone is the group's, too."""
+    if not wanted:
+        return None
+    user, _, group = wanted.partition(":")
+    user, group = ("0" if name == "root" else name for name in (user, group))
+    if user.isdigit() and not group:
+        group = user
+    passwd, groups = (rootfs_paths.read_text(root, f"/etc/{name}") for name in ("passwd", "group"))
+    try:
+        account = users.resolve(f"{user}:{group}", (), passwd, groups)
+    except users.UnknownAccount as error:
+        raise ValueError(str(error)) from None
+    return account.uid, account.gid
+
+
+def make_directories(root: Path, name: str, owner: Owner | None, mode: int = 0o755, time: int | None = None) -> Path:
+    """Make a directory and its missing parents; its path on this node. `time` is theirs, in seconds."""
+    path = resolve(root, name)
+    missing = [one for one in (path, *path.parents) if not os.path.lexists(one)]
+    for one in reversed(missing):
+        one.mkdir()
+        if owner is not None:
+            chown(str(one), *owner)
+        one.chmod(mode)
+    if not path.is_dir():
+        raise ValueError(f"{name} is not a directory")
+    if time is not None:
+        for one in missing:
+            set_time(str(one), time * 10**9)
+    return path
+
+
+class Copier:
+    """Copies into `root`. `owner` and `mode` (of --chmod; may be empty) replace those of the sources."""
+
+    def __init__(self, root: Path, owner: Owner | None, mode: str = "") -> None:
+        self._root = root
+        self._owner = owner
+        self._change_mode = parse_mode(mode)
+        fixed = octal_mode(mode)
+        self._directory_mode = 0o755 if fixed is None else fixed & 0o777
+
+    def copy(self, sources: Iterable[Source], destination: str) -> None:
+        """`destination` is absolute; with a final slash it is a directory. Of a directory the content is copied."""
+        for source in sources:
+            kind = source.entries[0].status.st_mode
+            if stat.S_ISDIR(kind):
+                self._copy_content(source, self._directory(destination))
+            elif not (source.unpack and stat.S_ISREG(kind) and self._unpack(source, destination)):
+                self._directory(posixpath.dirname(destination))
+                target = resolve(self._root, destination)
+                if target.is_dir():
+                    target /= source.name
+                else:
+                    # A link may have led elsewhere.
+                    self._directory(self._name(target.parent))
+                self._copy_file(source, source.entries[0], target, {})
+
+    def _name(self, path: Path) -> str:
+        return f"/{path.relative_to(self._root)}"
+
+    def _directory(self, name: str) -> Path:
+        return make_directories(self._root, name, self._owner, self._directory_mode)
+
+    def _unpack(self, source: Source, destination: str) -> bool:
+        with source.path.open("rb") as file:
+            if not archives.is_archive(file):
+                return False
+            directory = make_directories(self._root, destination, self._owner)
+            archives.extract(file, directory, self._owner, _LARGEST_ARCHIVE)
+        return True
+
+    def _copy_content(self, source: Source, top: Path) -> None:
+        directories = {"": top}
+        times = {top: source.entries[0].status.st_mtime_ns}
+        linked: dict[tuple[int, int], Path] = {}
+        for entry in source.entries[1:]:
+            folder, _, base = entry.name.rpartition("/")
+            target = directories[folder] / base
+            if not stat.S_ISDIR(entry.status.st_mode):
+                self._copy_file(source, entry, target, linked)
+                continue
+            if target.is_symlink():
+                # Such as /bin, which leads to /usr/bin.
+                directories[entry.name] = self._directory(self._name(target))
+                continue
+            exists = target.exists()
+            if not exists:
+                target.mkdir()
+            elif not target.is_dir():
+                raise ValueError(f"cannot copy a directory to {self._name(target)}, which is a file")
+            directories[entry.name] = target
+            if not exists or not entry.only_parent:
+                self._set_attributes(source, entry, target)
+                times[target] = entry.status.st_mtime_ns
+        for target, time in times.items():
+            set_time(str(target), time)
+
+    def _copy_file(self, source: Source, entry: Entry, target: Path, linked: dict[tuple[int, int], Path]) -> None:
+        status = entry.status
+        try:
+            target.unlink(missing_ok=True)
+        except IsADirectoryError:
+            raise ValueError(f"cannot replace the directory {self._name(target)} with a file") from None
+        if stat.S_ISLNK(status.st_mode):
+            target.symlink_to(os.readlink(source.path_of(entry)))
+        elif not stat.S_ISREG(status.st_mode):
+            os.mknod(target, status.st_mode, status.st_rdev)
+        elif status.st_nlink > 1 and (first := linked.setdefault((status.st_dev, status.st_ino), target)) != target:
+            os.link(first, target, follow_symlinks=False)
+            return
+        else:
+            shutil.copyfile(source.path_of(entry), target)
+        self._set_attributes(source, entry, target)
+        set_time(str(target), status.st_mtime_ns)
+
+    def _set_attributes(self, source: Source, entry: Entry, target: Path) -> None:
+        status = entry.status
+        chown(str(target), *(self._owner or (status.st_uid, status.st_gid)))
+        if not stat.S_ISLNK(status.st_mode):
+            target.chmod(self._change_mode(stat.S_IMODE(status.st_mode), stat.S_ISDIR(status.st_mode)))
+        for name, value in attributes_of(source.path_of(entry)):
+            set_xattr(str(target), name, value)

@@ -1,0 +1,136 @@
+"""COPY, ADD and WORKDIR: the worker itself writes their files. Functions raise ValueError (for users) and OSError."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from flota.specs.dockerfile import words
+from flota.specs.dockerfile.modes import parse_mode
+from flota.specs.dockerfile.parser import Instruction, heredoc_of
+from flota.worker.building import remote, sources
+from flota.worker.building.configuration import Draft
+from flota.worker.building.copying import Copier, make_directories, owner_in
+from flota.worker.building.sources import Source, absolute
+from flota.worker.building.steps import Build, Origins, in_thread
+from flota.worker.runtime.workspace import Tree, Workspace
+
+
+@dataclass(frozen=True)
+class _Copy:
+    """A COPY or ADD with its variables replaced."""
+
+    paths: list[str]
+    # Heredocs: name and content.
+    inline: list[tuple[str, str]]
+    destination: str
+    owner: str
+    mode: str
+    excludes: list[str]
+    parents: bool
+    link: bool
+    # "true", "false", or empty: only local archives.
+    unpack: str
+    checksum: str
+    keep_git_dir: bool
+
+
+async def workdir(build: Build, draft: Draft, one: Instruction) -> None:
+    """WORKDIR: missing directories belong to the current user."""
+    path = draft.config["WorkingDir"] = absolute(draft.expand(one.text), draft.directory)
+    key = build.key(draft, "WORKDIR", path, draft.user, build.epoch)
+    if path != "/" and not await build.cached(draft, key):
+        async with build.workspace() as space:
+            root = await space.writable(Tree(draft.snapshot.directories))
+            await in_thread(lambda: make_directories(root, path, owner_in(root, draft.user), time=build.epoch))
+            await build.commit(draft, [key], space.upper)
+    draft.record(f"WORKDIR {path}", layer=path != "/")
+
+
+async def copy(build: Build, draft: Draft, one: Instruction, origins: Origins) -> None:
+    """COPY or ADD."""
+    wanted = _read(draft, one)
+    origin = origins[one.flag("from")]
+    # Keys that need no look at the files: layers and checksums stand for their content.
+    is_fixed = origin.id or (wanted.checksum and not remote.is_git(wanted.paths[0]))
+    quick = [build.key(draft, "COPY", wanted, origin.id)] if is_fixed else []
+    if not quick or not await build.cached(draft, quick[0]):
+        async with build.workspace() as space:
+            selected = await _select(build, space, wanted, await space.readable(origin.tree))
+            key = build.key(draft, "COPY", wanted, await in_thread(sources.digest_of, selected))
+            if not await build.cached(draft, key, quick):
+                await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
+    flags = [f"--{name}={value}" for name, value in (("chown", wanted.owner), ("chmod", wanted.mode)) if value]
+    names = [*map(remote.shown, wanted.paths), *(f"<<{name}" for name, _ in wanted.inline)]
+    said = [one.keyword, *["--parents"] * wanted.parents, *flags, *names, draft.expand(one.arguments[-1])]
+    draft.record(" ".join(said), layer=True)
+
+
+def _read(draft: Draft, one: Instruction) -> _Copy:
+    *given, last = one.arguments
+    paths = [draft.expand(word) for word in given if not (one.heredocs and heredoc_of(word))]
+    inline = [
+        (each.name, words.expand(each.text, draft.variables, quotes=False) if each.expands else each.text)
+        for each in one.heredocs
+    ]
+    last = draft.expand(last)
+    is_directory = last in ("", ".") or last.endswith(("/", "/."))
+    wanted = _Copy(
+        paths=paths,
+        inline=inline,
+        destination=absolute(last, draft.directory) + "/" * is_directory,
+        owner=draft.expand(one.flag("chown")),
+        mode=draft.expand(one.flag("chmod")),
+        excludes=[draft.expand(pattern) for pattern in one.flags.get("exclude", ())],
+        parents=one.flag("parents") == "true",
+        link=one.flag("link") == "true",
+        unpack=one.flag("unpack") if one.keyword == "ADD" else "false",
+        checksum=draft.expand(one.flag("checksum")),
+        keep_git_dir=one.flag("keep-git-dir") == "true",
+    )
+    parse_mode(wanted.mode)
+    if one.keyword == "COPY" and any(map(remote.is_remote, paths)):
+        raise ValueError("a source cannot be an address: use ADD")
+    if wanted.checksum and (len(paths) != 1 or not remote.is_remote(paths[0])):
+        raise ValueError("--checksum needs one source, an address")
+    return wanted
+
+
+async def _select(build: Build, space: Workspace, wanted: _Copy, root: Path) -> list[Source]:
+    found = []
+    for path in wanted.paths:
+        if remote.is_git(path):
+            keep = wanted.keep_git_dir
+            place = await remote.clone(path, space.directory(), wanted.checksum, build.client, keep_git_dir=keep)
+            found += await in_thread(sources.select, place, "/", wanted.excludes)
+        elif remote.is_remote(path):
+            place = space.directory()
+            name = await remote.download(path, place, wanted.checksum, build.client)
+            found.append(sources.source(place, name, unpack=wanted.unpack == "true"))
+        else:
+            unpack = wanted.unpack != "false"
+            found += await in_thread(sources.select, root, path, wanted.excludes, parents=wanted.parents, unpack=unpack)
+    for name, content in wanted.inline:
+        found.append(sources.source(inline_file(space, name, content, 0o644), name))
+    return found
+
+
+def inline_file(space: Workspace, name: str, content: str, mode: int) -> Path:
+    """A new directory with a heredoc as its only file."""
+    if "/" in name or name in ("", ".", ".."):
+        raise ValueError(f"the heredoc {name!r} needs a name that a file can have")
+    place = space.directory()
+    (place / name).write_bytes(os.fsencode(content))
+    (place / name).chmod(mode)
+    return place
+
+
+async def _write(space: Workspace, draft: Draft, wanted: _Copy, selected: list[Source]) -> Path:
+    """Copy; the directory with the changes."""
+    root = await space.writable(Tree(draft.snapshot.directories))
+    owner = await in_thread(owner_in, root, wanted.owner)
+    changes = space.upper
+    # A linked layer knows nothing of those below. BuildKit does not link one with --chmod.
+    if wanted.link and not wanted.mode:
+        root = changes = space.directory()
+    await in_thread(Copier(root, owner, wanted.mode).copy, selected, wanted.destination)
+    return changes

@@ -1,0 +1,160 @@
+"""Fetches what ADD and build contexts name by an address: files over HTTP, and Git repositories.
+
+The worker fetches them, on the node's network and with its proxies. Functions raise ValueError, for users.
+"""
+
+import asyncio
+import base64
+import hashlib
+import os
+import posixpath
+import re
+import shutil
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from pathlib import Path
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from flota.base.background import to_the_end
+from flota.worker.building.client import Client
+from flota.worker.runtime import mounts, processes
+from flota.worker.runtime.rootfs_paths import resolve
+
+_GIT = re.compile(r"(?:git|ssh)://|[\w.-]+@[\w.-]+:|https?://[^#?]*\.git(?:[#?]|$)")
+_CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}")
+_GIT_OPTIONS = ("ref", "branch", "tag", "subdir", "checksum", "commit", "keep-git-dir", "submodules")
+_CHUNK = 1 << 20
+# Seconds: without a byte from a server, and for one command of git.
+_SILENCE, _GIT_LIMIT = 120.0, 3600.0
+
+
+def is_git(source: str) -> bool:
+    """Whether it is the address of a Git repository."""
+    return _GIT.match(source) is not None
+
+
+def is_remote(source: str) -> bool:
+    """Whether it is an address, and no path."""
+    return is_git(source) or source.startswith(("http://", "https://"))
+
+
+def shown(address: str) -> str:
+    """Without a password."""
+    return re.sub(r"(?<=://)([^/:@\s]*):[^/@\s]*@", r"\1:xxxxx@", address)
+
+
+async def download(url: str, directory: Path, checksum: str, client: Client) -> str:
+    """Fetch a file into the directory; its name there. It has the mode 600, and the server's time."""
+    # Few builds need it, and it takes several MB.
+    import aiohttp
+
+    if checksum and not _CHECKSUM.fullmatch(checksum):
+        raise ValueError(f"invalid --checksum {checksum!r}: sha256:HEX is needed")
+    parts = urlsplit(url)
+    name = posixpath.basename(unquote(parts.path).rstrip("/"))
+    path = directory / (name if name not in ("", ".", "..") else "__unnamed__")
+    headers = {"Accept-Encoding": "identity"}
+    if header := await client.secret(f"HTTP_AUTH_HEADER_{parts.hostname}"):
+        headers["Authorization"] = header.decode().strip()
+    elif token := await client.secret(f"HTTP_AUTH_TOKEN_{parts.hostname}"):
+        headers["Authorization"] = f"Bearer {token.decode().strip()}"
+    digest = hashlib.new(checksum.partition(":")[0] or "sha256")
+    limits = aiohttp.ClientTimeout(sock_connect=_SILENCE, sock_read=_SILENCE)
+    modified = 0.0
+    try:
+        async with (
+            aiohttp.ClientSession(timeout=limits, trust_env=True, auto_decompress=False) as session,
+            session.get(url, headers=headers) as response,
+        ):
+            if response.status >= 400:
+                raise ValueError(f"{shown(url)} answers {response.status} {response.reason}")
+            with suppress(ValueError):
+                modified = parsedate_to_datetime(response.headers.get("Last-Modified", "")).timestamp()
+            with path.open("xb") as file:
+                async for part in response.content.iter_chunked(_CHUNK):
+                    digest.update(part)
+                    await to_the_end(asyncio.to_thread(file.write, part))
+    except (aiohttp.ClientError, TimeoutError) as error:
+        raise ValueError(shown(f"cannot fetch {url}: {str(error) or 'no answer'}")) from None
+    if checksum and (found := f"{digest.name}:{digest.hexdigest()}") != checksum:
+        raise ValueError(f"digest mismatch: {shown(url)} has {found}, not {checksum}")
+    path.chmod(0o600)
+    os.utime(path, (modified, modified))
+    return path.name
+
+
+async def clone(address: str, directory: Path, checksum: str, client: Client, *, keep_git_dir: bool = False) -> Path:
+    """Check out URL[#REF[:DIRECTORY]] into the empty `directory`; the wanted directory in it."""
+    if shutil.which("git") is None:
+        raise ValueError("Git repositories need git on the node: apt-get install git")
+    address, _, fragment = address.partition("#")
+    url, _, query = address.partition("?")
+    given = dict(parse_qsl(query, keep_blank_values=True))
+    if unknown := given.keys() - {*_GIT_OPTIONS}:
+        raise ValueError(
+            f"the option {min(unknown)!r} of a repository is not supported: only {', '.join(_GIT_OPTIONS)}"
+        )
+    ref, _, part = fragment.partition(":")
+    named = [f"refs/{kind}/{given[key]}" for key, kind in (("branch", "heads"), ("tag", "tags")) if key in given]
+    if len(refs := {one for one in (ref, given.get("ref"), *named) if one}) > 1:
+        raise ValueError(f"the address names several refs: {', '.join(sorted(refs))}")
+    ref = refs.pop() if refs else "HEAD"
+    git = await _git(url, directory, client)
+    await git("init", "--quiet")
+    await git("remote", "add", "--", "origin", url)
+    await git("fetch", "--quiet", "--depth=1", "--", "origin", ref)
+    await git("checkout", "--quiet", "FETCH_HEAD")
+    commit, tag = (await git("rev-parse", "HEAD", "FETCH_HEAD")).split()[-2:]
+    for wanted in (checksum, given.get("checksum", ""), given.get("commit", "")):
+        if not commit.startswith(wanted) and not tag.startswith(wanted):
+            raise ValueError(f"checksum mismatch: {ref} is the commit {commit}, not {wanted}")
+    if given.get("submodules") != "false":
+        await git("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
+    await git("remote", "set-url", "--", "origin", shown(url))
+    (directory / ".git/FETCH_HEAD").unlink()
+    if not keep_git_dir and given.get("keep-git-dir", "false") == "false":
+        await to_the_end(asyncio.to_thread(mounts.delete, directory / ".git"))
+    found = resolve(directory, part or given.get("subdir", ""))
+    if not found.is_dir():
+        raise ValueError(f"the repository has no directory {part or given['subdir']!r}")
+    return found
+
+
+async def _git(url: str, directory: Path, client: Client) -> Callable[..., Awaitable[str]]:
+    """Runs git in the directory, without the node's own configuration and keys."""
+    environment = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")} | {
+        "PATH": os.environ.get("PATH", os.defpath),
+        "GIT_CONFIG_NOSYSTEM": "1",
+        "GIT_CONFIG_GLOBAL": os.devnull,
+        "GIT_TERMINAL_PROMPT": "0",
+        "GIT_ALLOW_PROTOCOL": "http:https:git:ssh",
+        # As in BuildKit, which takes the key that the server shows.
+        "GIT_SSH_COMMAND": "ssh -F /dev/null -o BatchMode=yes -o IdentityFile=none -o StrictHostKeyChecking=no "
+        "-o UserKnownHostsFile=/dev/null",
+    }
+    if not url.startswith(("http", "git://")):
+        environment["SSH_AUTH_SOCK"] = await client.ssh_agent("default")
+    elif header := await _authorization(urlsplit(url).netloc.rpartition("@")[2], client):
+        environment["GIT_CONFIG_COUNT"] = "1"
+        environment["GIT_CONFIG_KEY_0"] = f"http.{urlsplit(url)._replace(path='/').geturl()}.extraheader"
+        environment["GIT_CONFIG_VALUE_0"] = f"Authorization: {header}"
+
+    async def run(*arguments: str) -> str:
+        # Modes of files do not depend on the daemon's umask.
+        command = ["sh", "-c", 'umask 022; exec git "$@"', "git", "-C", str(directory), *arguments]
+        done = await processes.run(command, env=environment, limit=_GIT_LIMIT)
+        if done.code:
+            raise ValueError(shown(f"cannot fetch {url}: {' '.join(done.output.split())[:300]}"))
+        return done.output
+
+    return run
+
+
+async def _authorization(host: str, client: Client) -> str:
+    for suffix in (f".{host}", ""):
+        if header := await client.secret(f"GIT_AUTH_HEADER{suffix}"):
+            return header.decode().strip()
+        if token := await client.secret(f"GIT_AUTH_TOKEN{suffix}"):
+            return f"basic {base64.b64encode(b'x-access-token:' + token.strip()).decode()}"
+    return ""

@@ -1,0 +1,245 @@
+"""RUN: a container on the stage's layers, with its mounts. Functions raise ValueError (for users) and OSError."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from flota.base.background import cancel, to_the_end
+from flota.specs.dockerfile.mounts import RunMount, parse_mount
+from flota.specs.dockerfile.parser import Instruction, heredoc_of
+from flota.v1.network_options import BRIDGE, HOST, NONE
+from flota.v1.objects_pb2 import Task
+from flota.v1.specs_pb2 import ContainerSpec
+from flota.v1.types_pb2 import Mount
+from flota.worker.building import cache_mounts, sources
+from flota.worker.building.configuration import Draft
+from flota.worker.building.copying import Copier
+from flota.worker.building.file_steps import inline_file
+from flota.worker.building.sources import absolute
+from flota.worker.building.steps import Build, Origins, in_thread
+from flota.worker.images.config import ImageConfig
+from flota.worker.runtime import mount_config
+from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.container import Container, PlacedFile
+from flota.worker.runtime.workspace import Tree, Workspace
+
+NETWORKS = {"": BRIDGE, "default": BRIDGE, "host": HOST, "none": NONE}
+# Programs in Dockerfiles recognize BuildKit's names.
+_HOSTNAME, _SCRIPTS, _AGENTS = "buildkitsandbox", "/dev/pipes", "/run/buildkit/ssh_agent"
+# Arguments that RUN gets without an ARG; they are in no key and no history.
+_PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
+_CHUNK = 32 << 10
+
+
+@dataclass(frozen=True)
+class _Run:
+    """A RUN with its variables replaced. `mounts` lacks the secrets and agents that the client does not have."""
+
+    command: list[str]
+    # A heredoc with #!: its name and content.
+    script: tuple[str, str] | None
+    variables: list[tuple[str, str]]
+    directory: str
+    user: str
+    network: str
+    hostname: str
+    mounts: list[RunMount]
+
+
+def check(one: Instruction) -> None:
+    """Refuse what flota cannot run."""
+    if "device" in one.flags:
+        raise ValueError("--device is not supported")
+    if one.flag("security", "sandbox") != "sandbox":
+        raise ValueError(f"--security={one.flag('security')} is not supported: builds get no privileges")
+    if one.flag("network") not in NETWORKS:
+        raise ValueError(f"invalid --network {one.flag('network')!r}: allowed are default, none and host")
+
+
+async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, settings: ContainerSpec) -> None:
+    """`settings` are the build's own for all its containers."""
+    wanted = await _read(build, draft, one)
+    bound = [(mount, origins[mount.origin]) for mount in wanted.mounts if mount.type == "bind"]
+    # As in BuildKit, what secrets, agents and cache mounts hold is no part of the key.
+    seeds = [origins[mount.origin].id for mount in wanted.mounts if mount.type == "cache" and mount.origin]
+    described = ("RUN", wanted, seeds, settings.SerializeToString(deterministic=True))
+    is_fixed = all(origin.id for _, origin in bound)
+    keys = [build.key(draft, described, [origin.id for _, origin in bound])] if is_fixed else []
+    if not keys or not await build.cached(draft, keys[0]):
+        async with build.workspace() as space:
+            read = [await in_thread(sources.source, await space.readable(it.tree), at.source) for at, it in bound]
+            key = build.key(draft, described, await in_thread(sources.digest_of, read))
+            if not await build.cached(draft, key, keys):
+                await _execute(build, space, draft, wanted, origins, settings)
+                await build.commit(draft, [key, *keys] if bound else keys, space.upper)
+    arguments = [f"{name}={draft.variables[name]}" for name in draft.arguments]
+    draft.record(" ".join(["RUN", *[f"|{len(arguments)}"] * bool(arguments), *arguments, *wanted.command]), layer=True)
+
+
+async def _read(build: Build, draft: Draft, one: Instruction) -> _Run:
+    check(one)
+    options, script = build.client.options, None
+    if one.json is not None:
+        command = one.json
+    elif len(one.heredocs) != 1 or not heredoc_of(one.text):
+        # The shell reads the heredocs.
+        command = draft.in_shell(one.text + "".join(f"\n{each.content}{each.name}" for each in one.heredocs))
+    elif (heredoc := one.heredocs[0]).text.startswith("#!"):
+        command, script = draft.in_shell(f"{_SCRIPTS}/{heredoc.name}"), (heredoc.name, heredoc.text)
+    else:
+        command = draft.in_shell(heredoc.text)
+    mounts: list[RunMount] = []
+    for text in one.flags.get("mount", ()):
+        mount = parse_mount(text, draft.expand)
+        if mount.type == "ssh" and not mount.target:
+            mount = replace(mount, target=f"{_AGENTS}.{sum(other.type == 'ssh' for other in mounts)}")
+        if mount.target:
+            mount = replace(mount, target=mount_config.target(absolute(mount.target, draft.directory)))
+        if await _is_available(build, mount):
+            mounts.append(mount)
+    network = one.flag("network") if one.flag("network") in ("host", "none") else options.network
+    hostname = options.arguments.get("BUILDKIT_SANDBOX_HOSTNAME") or _HOSTNAME
+    variables = list(draft.variables.items())
+    return _Run(command, script, variables, draft.directory, draft.user, NETWORKS[network], hostname, mounts)
+
+
+async def _is_available(build: Build, mount: RunMount) -> bool:
+    if mount.type == "secret":
+        found = await build.client.secret(mount.id) is not None
+    else:
+        found = mount.type != "ssh" or bool(await build.client.ssh_agent(mount.id))
+    if not found and mount.required:
+        raise ValueError(f"{mount.type} {mount.id}: not found, and it is required (--{mount.type})")
+    return found
+
+
+async def _execute(
+    build: Build, space: Workspace, draft: Draft, wanted: _Run, origins: Origins, settings: ContainerSpec
+) -> None:
+    await build.make_room()
+    given = build.client.options.arguments
+    proxies = {name.lower(): given[name] for name in sorted(given) if name.lower() in _PROXIES}
+    variables = proxies | {name.upper(): value for name, value in proxies.items()} | dict(wanted.variables)
+    placed: dict[str, HostMount] = {}
+    files = []
+    async with AsyncExitStack() as stack:
+        caches = await _caches(build, space, wanted, origins, stack)
+        for mount in wanted.mounts:
+            target, read_only = mount.target, mount.read_only
+            if mount.type == "bind":
+                placed[target] = await space.view(target, origins[mount.origin].tree, mount.source, read_only=read_only)
+            elif mount.type == "cache":
+                part = "" if mount.origin else mount.source
+                placed[target] = await space.share(target, caches[mount], part, read_only=read_only)
+            elif mount.type == "tmpfs":
+                tmpfs = Mount(target=target, tmpfs_size_bytes=mount.size, read_only=read_only, tmpfs_options=["exec"])
+                placed[target] = mount_config.tmpfs(tmpfs)
+            elif mount.type == "ssh":
+                agent = _agent(await build.client.ssh_agent(mount.id), space.directory(), mount)
+                socket = await stack.enter_async_context(agent)
+                placed[target] = await space.share(target, socket.parent, socket.name)
+                variables.setdefault("SSH_AUTH_SOCK", target)
+            else:
+                secret = await build.client.secret(mount.id) or b""
+                if target:
+                    files.append(PlacedFile(target, secret, mount.uid, mount.gid, mount.mode))
+                if mount.env:
+                    variables[mount.env] = os.fsdecode(secret)
+        if wanted.script is not None:
+            scripts = Tree(directory=inline_file(space, *wanted.script, 0o755))
+            placed[_SCRIPTS] = await space.view(_SCRIPTS, scripts, "/", read_only=True)
+        task = Task(id=space.id)
+        task.networks.add(network_id=wanted.network)
+        spec = task.spec.container
+        spec.CopyFrom(settings)
+        spec.hostname = wanted.hostname
+        # A name alone unsets it: only other containers have that variable by default.
+        spec.env.extend(["HOSTNAME"] * ("HOSTNAME" not in variables))
+        # Texts of a Dockerfile need not be UTF-8, which those of a spec must.
+        image = ImageConfig(
+            env=tuple(f"{name}={value}" for name, value in variables.items()),
+            cmd=tuple(wanted.command),
+            working_dir=wanted.directory,
+            user=wanted.user,
+        )
+        stack.push_async_callback(lambda: to_the_end(build.networks.detach(space.id)))
+        sandbox = await to_the_end(build.networks.attach(task))
+        if not any(wanted.hostname in line.split() for line in sandbox.hosts):
+            sandbox = replace(sandbox, hosts=(*sandbox.hosts, f"127.0.0.1 {wanted.hostname}"))
+        container = Container(task, image, draft.snapshot.directories, sandbox, wanted.hostname, tuple(files))
+        status = await space.run(container, list(placed.values()), build.client.write)
+    if status:
+        raise ValueError(f"exit status {status}")
+
+
+async def _caches(
+    build: Build, space: Workspace, wanted: _Run, origins: Origins, stack: AsyncExitStack
+) -> dict[RunMount, Path]:
+    """The directories of the cache mounts, in use until the stack is closed."""
+    namespace = build.client.options.arguments.get("BUILDKIT_CACHE_MOUNT_NS", "")
+    keys = {
+        one: cache_mounts.key_of(
+            namespace, one.id, one.uid, one.gid, one.mode, one.origin and (origins[one.origin].id, one.source)
+        )
+        for one in wanted.mounts
+        if one.type == "cache"
+    }
+    found = {}
+    # In one order for all builds, so that no two wait for each other's locks.
+    for key, mount in sorted({key: mount for mount, key in keys.items()}.items()):
+
+        async def fill(directory: Path, mount: RunMount = mount) -> None:
+            os.chown(directory, mount.uid, mount.gid)
+            directory.chmod(mount.mode)  # noqa: ASYNC240 - one system call
+            if mount.origin:
+                seed = await in_thread(sources.source, await space.readable(origins[mount.origin].tree), mount.source)
+                await in_thread(Copier(directory, None).copy, [seed], "/")
+                if not mount.uid and not mount.gid:
+                    os.chown(directory, seed.entries[0].status.st_uid, seed.entries[0].status.st_gid)
+
+        if not build.use_cache and key not in build.emptied:
+            build.emptied.add(key)
+            await build.cache_mounts.remove([name for name in build.cache_mounts.last_uses() if name.startswith(key)])
+        found[key] = await stack.enter_async_context(build.cache_mounts.use(key, mount.sharing, fill))
+    return {mount: found[key] for mount, key in keys.items()}
+
+
+@asynccontextmanager
+async def _agent(agent: str, directory: Path, mount: RunMount) -> AsyncIterator[Path]:
+    """A socket with the mount's owner and mode, which leads to an SSH agent."""
+    conversations: set[asyncio.Task[None]] = set()
+
+    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            while data := await reader.read(_CHUNK):
+                writer.write(data)
+                await writer.drain()
+            writer.write_eof()
+
+    async def converse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError), closing(writer):
+            answers, questions = await asyncio.open_unix_connection(agent)
+            with closing(questions):
+                await asyncio.gather(pass_on(reader, questions), pass_on(answers, writer))
+
+    def begin(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(converse(reader, writer), name="an SSH agent's client")
+        conversations.add(task)
+        task.add_done_callback(conversations.discard)
+
+    # The path of a socket has at most 107 bytes.
+    short = os.open(directory, os.O_PATH | os.O_CLOEXEC)
+    try:
+        server = await asyncio.start_unix_server(begin, f"/proc/self/fd/{short}/agent")
+        try:
+            os.chown(directory / "agent", mount.uid, mount.gid)
+            os.chmod(directory / "agent", mount.mode)
+            yield directory / "agent"
+        finally:
+            server.close()
+            await cancel(*conversations)
+    finally:
+        os.close(short)

@@ -1,0 +1,150 @@
+"""Selects the files that COPY, ADD or a bind mount reads, and makes a digest of them for the cache.
+
+The copy is made from the same selection, so it cannot read what the digest does not cover. Nothing may change the trees
+meanwhile. Everything here blocks, and raises ValueError (for users) or OSError.
+"""
+
+import hashlib
+import os
+import posixpath
+import stat
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+
+from flota.specs.dockerfile.patterns import Patterns, has_wildcards, name_pattern
+from flota.worker.runtime.rootfs_paths import resolve
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A file below a source; `name` is relative to that. `only_parent`: it is selected for something in it."""
+
+    name: str
+    status: os.stat_result
+    only_parent: bool = False
+
+
+@dataclass(frozen=True)
+class Source:
+    """A file or directory at `path` of this node. `entries` has itself first, named "", and parents before children."""
+
+    name: str
+    path: Path
+    entries: list[Entry]
+    # If it is an archive, its content is wanted.
+    unpack: bool = False
+
+    def path_of(self, entry: Entry) -> str:
+        """On this node."""
+        return f"{self.path}/{entry.name}" if entry.name else str(self.path)
+
+
+def absolute(path: str, directory: str = "/") -> str:
+    """A normalized path in a root file system; `..` does not lead above the root."""
+    return posixpath.normpath("/" + posixpath.join(directory, path).lstrip("/"))
+
+
+def select(
+    root: Path, pattern: str, excludes: Sequence[str] = (), *, parents: bool = False, unpack: bool = False
+) -> list[Source]:
+    """What a source of COPY names in `root`. Wildcards may match nothing."""
+    excluded = Patterns(excludes)
+    wanted = ""
+    if parents:
+        # The directories after /./ are kept; without that, all.
+        pattern, wanted = pattern.split("/./", 1) if "/./" in pattern else ("/", pattern)
+        wanted = absolute(wanted).lstrip("/")
+        if not has_wildcards(whole := absolute(wanted, absolute(pattern))):
+            _find(root, whole)
+    if not has_wildcards(pattern):
+        return [source(root, pattern, excluded, wanted, unpack=unpack)]
+    matches = (one for one in _matches(root, absolute(pattern)) if posixpath.basename(one) not in excluded)
+    return [source(root, one, excluded, wanted, unpack=unpack) for one in matches]
+
+
+def source(
+    root: Path, name: str, excluded: Patterns | None = None, wanted: str = "", *, unpack: bool = False
+) -> Source:
+    """One file or directory; a link is followed. Of a directory only what the pattern `wanted` matches, if given."""
+    path = _find(root, absolute(name))
+    entries = [Entry("", path.lstat())]
+    if path.is_dir():
+        entries += _walk(path, excluded or Patterns(()), wanted)
+    return Source(posixpath.basename(absolute(name)), path, entries, unpack)
+
+
+def _find(root: Path, name: str) -> Path:
+    path = resolve(root, name)
+    if not os.path.lexists(path):
+        raise ValueError(f"{name!r}: not found")
+    return path
+
+
+def _matches(root: Path, pattern: str) -> list[str]:
+    found = ["/"]
+    for part in pattern.strip("/").split("/"):
+        expression = name_pattern(part)
+        folders = ((one, resolve(root, one)) for one in found)
+        found = [
+            posixpath.join(one, name)
+            for one, folder in folders
+            if folder.is_dir()
+            for name in sorted(os.listdir(folder))
+            if expression.fullmatch(name)
+        ]
+    return found
+
+
+def _walk(top: Path, excluded: Patterns, wanted: str) -> Iterator[Entry]:
+    included = Patterns([f"/{wanted}"]) if wanted else None
+    # Only directories that match the beginning of the pattern need to be read.
+    leading = [name_pattern(part) for part in takewhile(lambda part: part and "**" not in part, wanted.split("/"))]
+    # Directories above the current entry that are not selected themselves.
+    above: list[Entry] = []
+    waiting = sorted(os.listdir(top), reverse=True)
+    while waiting:
+        name = waiting.pop()
+        depth = name.count("/")
+        if depth < len(leading) and not leading[depth].fullmatch(posixpath.basename(name)):
+            continue
+        is_excluded = name in excluded
+        if is_excluded and not excluded.has_exceptions:
+            continue
+        status = os.lstat(f"{top}/{name}")
+        above = [one for one in above if name.startswith(f"{one.name}/")]
+        if is_excluded or (included is not None and name not in included):
+            above.append(Entry(name, status, only_parent=True))
+        elif not stat.S_ISSOCK(status.st_mode):
+            yield from above
+            above = []
+            yield Entry(name, status)
+        if stat.S_ISDIR(status.st_mode):
+            waiting += sorted((f"{name}/{one}" for one in os.listdir(f"{top}/{name}")), reverse=True)
+
+
+def digest_of(sources: Iterable[Source]) -> str:
+    """Covers names, types, modes, owners, extended attributes, links and contents; not times, as in Docker."""
+    digest = hashlib.sha256()
+    for one in sources:
+        digest.update(ascii((one.name, one.unpack, len(one.entries))).encode())
+        linked: dict[tuple[int, int], str] = {}
+        for entry in one.entries:
+            path, status = one.path_of(entry), entry.status
+            content = first = ""
+            if stat.S_ISLNK(status.st_mode):
+                content = os.readlink(path)
+            elif stat.S_ISREG(status.st_mode):
+                first = linked.setdefault((status.st_dev, status.st_ino), entry.name) if status.st_nlink > 1 else ""
+                with open(path, "rb", buffering=0) as file:
+                    content = hashlib.file_digest(file, "sha256").hexdigest()
+            facts = (entry.name, entry.only_parent, status.st_mode, status.st_uid, status.st_gid, status.st_rdev)
+            digest.update(ascii((facts, first, content, attributes_of(path))).encode())
+    return digest.hexdigest()
+
+
+def attributes_of(path: str) -> list[tuple[str, bytes]]:
+    """A file's extended attributes, without the label that this node's security module gave it."""
+    names = sorted(name for name in os.listxattr(path, follow_symlinks=False) if name != "security.selinux")
+    return [(name, os.getxattr(path, name, follow_symlinks=False)) for name in names]

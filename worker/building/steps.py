@@ -1,0 +1,120 @@
+"""What the instructions that make a layer have in common: the build they belong to, and the cache.
+
+A step's key is a digest of the layers below it and of everything that it reads. Each kind of step describes itself
+with the very values that it then works with.
+"""
+
+import asyncio
+import hashlib
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import ParamSpec, Protocol, TypeVar
+
+from flota.base.background import to_the_end
+from flota.overlay import Sandbox
+from flota.v1.objects_pb2 import Task
+from flota.worker.building.cache_mounts import CacheMounts
+from flota.worker.building.client import Client
+from flota.worker.building.configuration import Draft, timestamp
+from flota.worker.building.layer_tar import write_layer
+from flota.worker.images.build_steps import BuildSteps, Snapshot
+from flota.worker.runtime import mounts
+from flota.worker.runtime.runtime import Runtime
+from flota.worker.runtime.workspace import Tree, Workspace
+
+# Raise it when the same step would make another layer than before.
+_KEY_VERSION = 1
+# The names of all layers must fit into the options of one mount.
+_MOST_LAYERS = 250
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Networks(Protocol):
+    """The node's networks."""
+
+    async def attach(self, task: Task) -> Sandbox:
+        """Make a container's network namespace."""
+
+    async def detach(self, task_id: str) -> None:
+        """Remove it."""
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Files that a step reads. `id` stands for all of them if they are layers; empty for a directory."""
+
+    tree: Tree
+    id: str = ""
+
+    @classmethod
+    def of(cls, snapshot: Snapshot) -> "Origin":
+        """A stage or an image."""
+        return cls(Tree(snapshot.directories), snapshot.id)
+
+
+# By the name in `from`; the empty name is the main context.
+Origins = Mapping[str, Origin]
+
+
+async def in_thread(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run blocking work to its end, also if the build is cancelled: its files are deleted only afterwards."""
+    return await to_the_end(asyncio.to_thread(function, *args, **kwargs))
+
+
+@dataclass
+class Build:
+    """One build's means. `place` is its directory."""
+
+    place: Path
+    client: Client
+    layers: BuildSteps
+    runtime: Runtime
+    networks: Networks
+    cache_mounts: CacheMounts
+    # Frees disk space if it is short.
+    make_room: Callable[[], Awaitable[None]]
+    # SOURCE_DATE_EPOCH.
+    epoch: int | None = None
+    # Whether the current stage may come from the cache.
+    use_cache: bool = True
+    # Keys of the cache mounts that this build has emptied.
+    emptied: set[str] = field(default_factory=set)
+
+    def workspace(self) -> AbstractAsyncContextManager[Workspace]:
+        """For one step."""
+        return self.runtime.workspace(f"build-{secrets.token_hex(10)}", self.place / "skeleton")
+
+    def key(self, draft: Draft, *description: object) -> str:
+        """The key of a step on top of the draft. The description has texts, numbers, lists and data classes only."""
+        return hashlib.sha256(ascii((_KEY_VERSION, draft.snapshot.id, description)).encode()).hexdigest()
+
+    async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
+        """Take a step from the cache, if it is there; then it is known under the keys `also`, too."""
+        found = self.layers.find(key, draft.snapshot) if self.use_cache else None
+        if found is None:
+            return False
+        self._advance(draft, also, *found)
+        await self.client.say(f"--> Using cache {key}")
+        return True
+
+    async def commit(self, draft: Draft, keys: Sequence[str], changes: Path) -> None:
+        """Add the directory `changes` to the draft as a layer, and cache it. Raises ValueError, OSError, FlotaError."""
+        if len(draft.snapshot.layers) >= _MOST_LAYERS:
+            raise ValueError(f"an image has at most {_MOST_LAYERS} layers")
+        await self.make_room()
+        with TemporaryFile(dir=self.place) as tar:
+            diff_id = await in_thread(write_layer, changes, tar)
+            # Before the layer is unpacked, so that the disk has two copies at most.
+            await in_thread(mounts.delete, changes)
+            self._advance(draft, keys, await self.layers.add(draft.snapshot, diff_id, tar), time.time())
+
+    def _advance(self, draft: Draft, keys: Sequence[str], result: Snapshot, created: float) -> None:
+        self.layers.remember(keys, result, created)
+        draft.snapshot, draft.created = result, timestamp(created if self.epoch is None else self.epoch)

@@ -1,0 +1,97 @@
+"""The layers of a build, and the cache of its steps. They are layers of the image store: nothing is kept twice.
+
+A step's record says which layer it made. Its key covers the chain id of the layers below, so it needs none of them to
+stay: whoever asks for it has them.
+"""
+
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from typing import BinaryIO
+
+import structlog
+
+from flota.worker.images.archives import FoundImage
+from flota.worker.images.config import ImageConfig
+from flota.worker.images.contents import Extent
+from flota.worker.images.index import LayerRecord, StepRecord
+from flota.worker.images.index_store import IndexStore
+from flota.worker.images.layers import Layers, chain_ids
+
+_log = structlog.get_logger("images")
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A root file system: layers, lowest first. `id` is the chain id of the highest; empty without any."""
+
+    id: str = ""
+    layers: tuple[LayerRecord, ...] = ()
+
+    @property
+    def diff_ids(self) -> tuple[str, ...]:
+        """For an image's configuration."""
+        return tuple(layer.diff_id for layer in self.layers)
+
+    @property
+    def directories(self) -> tuple[str, ...]:
+        """For a mount."""
+        return tuple(layer.directory for layer in self.layers)
+
+
+class BuildSteps:
+    """For one build. Every layer that it has seen stays until `close`."""
+
+    def __init__(self, index: IndexStore, layers: Layers) -> None:
+        self._index = index
+        self._layers = layers
+        self._pins = ExitStack()
+        self._used: dict[str, StepRecord] = {}
+
+    def of_image(self, image_id: str) -> tuple[Snapshot, bytes]:
+        """The layers and the configuration of a stored image. Raises ImageNotFound, Internal."""
+        snapshot = Snapshot()
+        for chain_id in chain_ids(self._index.catalogue.find(image_id).image.config.diff_ids):
+            snapshot = self._above(snapshot, chain_id)
+        self._index.note_use(image_id)
+        return snapshot, self._index.configuration(image_id)
+
+    def find(self, key: str, below: Snapshot) -> tuple[Snapshot, float] | None:
+        """The result of a cached step, and when it was made."""
+        step = self._used.get(key) or self._index.catalogue.index.steps.get(key)
+        if step is None:
+            return None
+        self._used[key] = step
+        return self._above(below, step.layer), step.created
+
+    def remember(self, keys: Sequence[str], result: Snapshot, created: float) -> None:
+        """Cache a step under these keys."""
+        self._used.update(dict.fromkeys(keys, StepRecord(result.id, created)))
+
+    async def add(self, below: Snapshot, diff_id: str, tar: BinaryIO) -> Snapshot:
+        """Unpack one more layer. Raises BadImage, Unavailable, OSError."""
+        diff_ids = (*below.diff_ids, diff_id)
+        # Only the highest layer is opened: the others are there.
+        image = FoundImage(b"", ImageConfig(diff_ids=diff_ids), (lambda: Extent(tar),) * len(diff_ids))
+        async with self._layers.provided(image) as layers:
+            return self._above(below, list(layers)[-1])
+
+    def _above(self, below: Snapshot, chain_id: str) -> Snapshot:
+        self._pins.enter_context(self._layers.pinned([chain_id]))
+        return Snapshot(chain_id, (*below.layers, self._layers.record(chain_id)))
+
+    async def close(self) -> None:
+        """Write the steps into the index, also those of a build that failed, and release the layers."""
+        with self._pins:
+            if not self._used:
+                return
+            now = time.time()
+            steps = {key: replace(step, used=now) for key, step in self._used.items()}
+            layers = {step.layer: self._layers.record(step.layer) for step in steps.values()}
+            try:
+                async with self._index.changing:
+                    await self._index.change(self._index.catalogue.index.with_steps(steps, layers))
+            except OSError as error:
+                _log.warning("the steps of a build are not cached", reason=str(error))
+            self._index.schedule_sync()

@@ -1,0 +1,167 @@
+"""A container for one step of a build: it runs in the foreground, and what it changes is read from its upper directory.
+
+It is confined as any other (bundle.py), but has no monitor and no log: it does not outlive the call. Its files are
+where those of other containers are, so the next worker removes one that a crash has left.
+"""
+
+import os
+import subprocess
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from flota.base.background import to_the_end
+from flota.worker.runtime import bundle, mount_config, mounts, processes, rootfs, rootfs_paths
+from flota.worker.runtime.bundle import HostMount
+from flota.worker.runtime.container import BadContainer, Container
+from flota.worker.runtime.create import Maker
+from flota.worker.runtime.image_lookups import ImageLookups
+from flota.worker.runtime.rootfs import ContainerPaths
+
+_CHUNK = 32 << 10
+
+
+@dataclass(frozen=True)
+class Tree:
+    """Files: layers (names, lowest first), or a directory in STATE."""
+
+    layers: tuple[str, ...] = ()
+    directory: Path | None = None
+
+
+class Workspace:
+    """See the module's docstring; `Runtime.workspace` makes and removes it. Methods raise OSError."""
+
+    def __init__(self, maker: Maker, paths: ContainerPaths) -> None:
+        self._maker = maker
+        self._paths = paths
+        self._count = 0
+        self.id = paths.bundle.name
+        # The changes of `run` or `writable`, in overlayfs's format.
+        self.upper = paths.state / "upper"
+
+    def directory(self) -> Path:
+        """A new, empty directory in STATE, which is removed with the workspace."""
+        self._count += 1
+        made = self._paths.state / str(self._count)
+        made.mkdir(parents=True)
+        made.chmod(0o755)
+        return made
+
+    async def readable(self, tree: Tree) -> Path:
+        """The tree's root, for this process to read."""
+        return tree.directory or await self._overlay(tree, self.directory())
+
+    async def writable(self, tree: Tree) -> Path:
+        """The tree's root, for this process to change. Once, and not with `run`."""
+        self.upper.mkdir(parents=True)
+        return await self._overlay(tree, self.upper)
+
+    async def view(self, target: str, tree: Tree, part: str, *, read_only: bool) -> HostMount:
+        """A mount for `run` of a file or directory in a tree. What is written there is dropped."""
+        return await self._bind(target, await self._overlay(tree, self.directory(), shifted=True), part, read_only)
+
+    async def share(self, target: str, directory: Path, part: str, *, read_only: bool = False) -> HostMount:
+        """A mount for `run` of a directory in STATE, or of something in it."""
+        users = self._maker.users
+        seen = users.inside(directory) if users is not None else directory
+        return await self._bind(target, seen, part, read_only)
+
+    async def _bind(self, target: str, root: Path, part: str, read_only: bool) -> HostMount:
+        place = self._mount_point()
+        await to_the_end(self._maker.mounter.call(mounts.bind_inside, root, part or "/", place))
+        return mount_config.file(target, place, read_only=read_only)
+
+    def _mount_point(self) -> Path:
+        self._count += 1
+        parent = self._paths.bundle / "mounts"
+        parent.mkdir(parents=True, exist_ok=True)
+        return parent / str(self._count)
+
+    async def _overlay(self, tree: Tree, upper: Path, *, shifted: bool = False) -> Path:
+        """`shifted`: with the owners that the container's user namespace needs."""
+        place, work, base = self._mount_point(), self.directory(), tree.directory or self.directory()
+        place.mkdir()
+        users, mounter = self._maker.users if shifted else None, self._maker.mounter
+
+        def mount() -> None:
+            with users.acting() if users is not None else nullcontext():
+                seen = users.inside if users is not None else None
+                mounter.overlay(place, base, tree.layers, upper, work, seen=seen, self_contained=True)
+
+        await to_the_end(mounter.call(mount))
+        return place
+
+    async def run(
+        self, container: Container, wanted: Sequence[HostMount], write: Callable[[bytes], Awaitable[None]]
+    ) -> int:
+        """Run the container to its end, and give its output to `write`; its exit status. Raises ContainerError."""
+        stubs = await to_the_end(self._maker.mounter.call(self._prepare, container, wanted))
+        reader, writer = os.pipe()
+        try:
+            try:
+                # Any user in the container may open /dev/stdout.
+                os.fchmod(writer, 0o666)
+                process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is waited for below
+                    self._maker.program.arguments("run", "--bundle", str(self._paths.bundle), self.id),
+                    stdin=subprocess.DEVNULL,
+                    stdout=writer,
+                    stderr=writer,
+                    start_new_session=True,
+                )
+            finally:
+                os.close(writer)
+            try:
+                while True:
+                    await processes.readable(reader)
+                    if not (chunk := os.read(reader, _CHUNK)):
+                        break
+                    await write(chunk)
+                await processes.ended(process)
+            finally:
+                process.kill()
+                await to_the_end(processes.ended(process))
+        finally:
+            os.close(reader)
+        self._remove_stubs(stubs)
+        return process.returncode
+
+    def _prepare(self, container: Container, wanted: Sequence[HostMount]) -> set[Path]:
+        """On the mounting thread: write the bundle. Returns the mount points that the image lacks."""
+        maker, paths = self._maker, self._paths
+        lookups = ImageLookups()
+        account, own = rootfs.assemble(container, paths, maker.mounter, lookups, maker.users, self_contained=True)
+        # As in BuildKit, /etc/hostname is an ordinary file.
+        placed = mount_config.arrange(wanted, (one for one in own if one.target != "/etc/hostname"))
+        users = maker.users.path if maker.users is not None else None
+        config = bundle.configuration(container, account, placed, paths.rootfs, maker.machine, users=users)
+        # Secrets may be among the variables: RUN is in memory.
+        paths.config.touch(0o600)
+        paths.config.write_text(maker.filters.text(config))
+        stubs = set()
+        for one in config["mounts"]:
+            path = rootfs_paths.resolve(paths.rootfs, one["destination"])
+            if path == paths.rootfs:
+                raise BadContainer(f"invalid mount target {one['destination']!r}: it leads to the root")
+            missing = [each for each in (path, *path.parents) if not os.path.lexists(each)]
+            stubs.update(each.relative_to(paths.rootfs) for each in missing)
+            # The container may keep files in a parent, to which crun would give the mode 1755.
+            with maker.users.acting() if maker.users is not None else nullcontext():
+                for parent in reversed(missing[1:]):
+                    parent.mkdir()
+                    parent.chmod(0o755)
+        return stubs
+
+    def _remove_stubs(self, stubs: set[Path]) -> None:
+        """Mount points are no changes of the container's, unless it has put something into them."""
+        for stub in sorted(stubs, reverse=True):
+            path = self.upper / stub
+            with suppress(OSError):
+                # The container may have replaced a parent with a link.
+                if rootfs_paths.resolve(self.upper, str(stub)) != path:
+                    continue
+                if path.is_dir():
+                    path.rmdir()
+                elif path.is_file() and not path.stat().st_size:
+                    path.unlink()
