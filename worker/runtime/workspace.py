@@ -139,7 +139,7 @@ class Workspace:
         # Secrets may be among the variables: RUN is in memory.
         paths.config.touch(0o600)
         paths.config.write_text(maker.filters.text(config))
-        stubs = set()
+        stubs: set[Path] = set()
         for one in config["mounts"]:
             path = rootfs_paths.resolve(paths.rootfs, one["destination"])
             if path == paths.rootfs:

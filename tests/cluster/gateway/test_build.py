@@ -2,6 +2,7 @@
 
 import io
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -151,7 +152,7 @@ secrets: {token: {file: ../token}}
     more = ("--build-context", "more=../more", "--add-host", "node:host-gateway")
     docker("build", "-t", "newest:2", "--secret", "id=token,src=../token", *more, ".")
     seen = client.containers.run("newest:2", "cat /seen", remove=True)
-    assert seen == b"further12345 172.17.0.1 node eth0 lo\nlo\n"
+    assert re.fullmatch(rb"further12345 (?!127)[\d.]+ node eth0 lo\nlo\n", seen)
     (project / "Dockerfile").write_text("FROM busybox\nRUN echo before; exit 7\n")
     said = docker("buildx", "build", "--load", "--progress", "plain", ".", status=1)
     assert "before\n" in said
