@@ -140,7 +140,7 @@ class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.V
     NODE_STATE_READY: _NodeState.ValueType  # 2
     """Has a session and sends heartbeats."""
     NODE_STATE_DISCONNECTED: _NodeState.ValueType  # 3
-    """Its session broke; its heartbeats have not run out yet."""
+    """Its session broke, and its heartbeats have not run out yet; or its daemon stopped in order (NodeStatus.back_by)."""
 
 class NodeState(_NodeState, metaclass=_NodeStateEnumTypeWrapper): ...
 
@@ -151,7 +151,7 @@ NODE_STATE_DOWN: NodeState.ValueType  # 1
 NODE_STATE_READY: NodeState.ValueType  # 2
 """Has a session and sends heartbeats."""
 NODE_STATE_DISCONNECTED: NodeState.ValueType  # 3
-"""Its session broke; its heartbeats have not run out yet."""
+"""Its session broke, and its heartbeats have not run out yet; or its daemon stopped in order (NodeStatus.back_by)."""
 Global___NodeState: _TypeAlias = NodeState  # noqa: Y015
 
 class _PlacementStrategy:
