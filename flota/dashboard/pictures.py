@@ -296,6 +296,8 @@ def picture_node(node: Node, cells: tuple[Cell, ...]) -> NodePicture:
     unreachable = node.HasField("manager_status") and node.manager_status.reachability == 1
     if state == NodeState.NODE_STATE_DOWN:
         tone, words = "bad", "Down"
+    elif state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by"):
+        tone, words = "busy", "Daemon stopped; containers run on"
     elif state != NodeState.NODE_STATE_READY:
         tone, words = "busy", "Not heard of" if state == NodeState.NODE_STATE_UNKNOWN else "Connection lost"
     elif unreachable:

@@ -5,13 +5,17 @@ disks and networks. Nodes go and come as the dispatcher would write it: DOWN whe
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
 
+from flota.manager.clock import timestamp
 from flota.manager.dispatcher.presence import GRACE, SPACING
+from flota.manager.dispatcher.suspicion import Suspicion, is_most
 from flota.manager.orchestrator.leader import leader_loops
+from flota.manager.orchestrator.lost_nodes import is_away, lost_at
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.simulation.fleet import Fleet, Pace
 from flota.simulation.virtual_time import VirtualClock
@@ -19,7 +23,7 @@ from flota.specs.defaults import with_defaults
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster as ClusterObject
-from flota.v1.objects_pb2 import Network, Node, Service, Task
+from flota.v1.objects_pb2 import Network, Node, NodeStatus, Service, Task
 from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
 from flota.v1.types_pb2 import NodeState, TaskState
 
@@ -111,23 +115,33 @@ class SimulatedCluster:
         ids = list(node_ids)
         self.fleet.dead |= set(ids)
         # On average half a period has passed since the last heartbeat when a node dies.
+        began = self.clock.now()
         await asyncio.sleep((GRACE - 0.5) * max(_PERIOD, SPACING * len(self.store.nodes)))
-        await self._set_state(ids, NodeState.NODE_STATE_DOWN)
+        now, nodes, suspicion = self.clock.now(), len(self.store.nodes), Suspicion()
+        # The leader's own node is not counted.
+        suspects = is_most(len(ids), nodes - len(self.fleet.dead) - 1)
+        statuses = {id: NodeStatus(state=NodeState.NODE_STATE_DOWN, silent_since=timestamp(began)) for id in ids}
+        for status in statuses.values() if suspects else ():
+            status.replace_after.CopyFrom(timestamp(suspicion.next_turn(now, nodes)))
+        await self._set_status(statuses)
 
     async def revive(self, node_ids: Iterable[str]) -> None:
         """They are back, without their containers."""
         ids = list(node_ids)
-        await self._set_state(ids, NodeState.NODE_STATE_READY)
+        await self._set_status(dict.fromkeys(ids, NodeStatus(state=NodeState.NODE_STATE_READY)))
         self.fleet.revive(ids)
 
-    async def _set_state(self, ids: list[str], state: "NodeState.ValueType") -> None:
+    async def _set_status(self, statuses: Mapping[str, NodeStatus]) -> None:
+        ids = list(statuses)
+
         def change(tx: Transaction, some: list[str]) -> None:
             for id in some:
                 stored = tx.nodes.get(id)
                 assert stored is not None
                 node = Node()
                 node.CopyFrom(stored)
-                node.status.state = state
+                node.status.CopyFrom(statuses[id])
+                node.status.since.CopyFrom(timestamp(self.clock.now()))
                 tx.update(node)
 
         for start in range(0, len(ids), _AT_ONCE):
@@ -137,6 +151,18 @@ class SimulatedCluster:
         """Tasks that ought to run."""
         limit = TaskState.TASK_STATE_COMPLETE
         return [task for task in self.store.tasks if task.desired_state <= limit and task.status.state <= limit]
+
+    def _seconds_to_last_stand_in(self) -> float:
+        """How long the wanted tasks of nodes that are away still wait; those that wait for ever are not counted."""
+        times = [
+            lost_at(service, node, self.store.cluster)
+            for node in self.store.nodes
+            if is_away(node)
+            for task in self.store.tasks.by("node", node.id)
+            if task.desired_state <= TaskState.TASK_STATE_COMPLETE
+            and (service := self.store.services.get(task.service_id)) is not None
+        ]
+        return max([0.0, *(at - self.clock.now() for at in times if at < math.inf)])
 
     async def settle(self, calm: float = 20.0, limit: float = 3600.0) -> tuple[float, bool]:
         """Wait until nothing has changed for `calm` virtual seconds.
@@ -153,7 +179,10 @@ class SimulatedCluster:
                         changes.drain()
                         last = loop.time()
                 except TimeoutError:
-                    return last - began, True
+                    if not self._seconds_to_last_stand_in():
+                        return last - began, True
+                    if loop.time() - began > limit:
+                        return last - began, False
                 if last - began > limit:
                     return last - began, False
 

@@ -129,7 +129,7 @@ class Presence:
         self._suspicion = Suspicion()
         # Nodes that have a turn, whether a node has returned since they were looked at, and the last count.
         self._doubted: dict[str, _Node] = {}
-        self._doubted_returned = False
+        self._doubted_returned, self._looked_at_doubted = False, -math.inf
         self._counted, self._most_are_silent = -math.inf, False
 
     @property
@@ -270,7 +270,7 @@ class Presence:
         ended = []
         if now >= self._managers_due:
             self._hurry_managers(now)
-        if self._doubted_returned:
+        if self._doubted_returned and now >= self._looked_at_doubted + _COUNT_EVERY:
             self._end_suspicion(now)
         while self._alarms and self._alarms[0][0] <= now:
             at, node_id = heapq.heappop(self._alarms)
@@ -360,7 +360,7 @@ class Presence:
 
     def _end_suspicion(self, now: float) -> None:
         """If most nodes answer again, the others need not wait for their turn."""
-        self._doubted_returned = False
+        self._doubted_returned, self._looked_at_doubted = False, now
         if is_most(len(self._doubted), self.ready - (self.state(self._own_node_id) == NodeState.NODE_STATE_READY)):
             return
         self._suspicion.end()

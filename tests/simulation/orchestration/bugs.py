@@ -8,7 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from flota.manager.allocator import addresses
-from flota.manager.orchestrator import enforcer, loop, migration, reaper, slots, update
+from flota.manager.dispatcher.assignments import Assignments
+from flota.manager.dispatcher.peers import is_ready
+from flota.manager.orchestrator import enforcer, loop, lost_nodes, migration, reaper, slots, update
 from flota.manager.orchestrator.changes import commit
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters, nodes
@@ -79,6 +81,14 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "MovesStopFirst": lambda: [(migration, "starts_first", lambda service: False)],
     "MovesAllAtOnce": lambda: [(migration, "is_changing", lambda *_: False)],
     "AnUpdateForgetsTheOneBefore": lambda: [(update, "_serves", lambda slot: True)],
+}
+
+
+# … and those that only silent nodes show (promises.py).
+WEATHER: dict[str, Callable[[], list[Replacement]]] = {
+    "StopsWhatIsSilent": lambda: [(lost_nodes, "set_aside", lambda *_: None)],
+    "ForgetsLostAfter": lambda: [(lost_nodes, "lost_after", lambda *_: 0.0)],
+    "SendsTrafficToSilentNodes": lambda: [(Assignments, "_gets_traffic", lambda self, task: is_ready(task))],
 }
 
 

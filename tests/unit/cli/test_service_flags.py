@@ -188,6 +188,9 @@ CREATE: list[tuple[str, str]] = [
         in_container('healthcheck { test: "CMD-SHELL" test: "true" action: ACTION_UNREADY }'),
     ),
     ("--rebalance on-join", "rebalance: REBALANCE_POLICY_ON_JOIN"),
+    ("--lost-after 2m", "lost_after { duration { seconds: 120 } }"),
+    ("--lost-after 0s", "lost_after { duration {} }"),
+    ("--lost-after never", "lost_after { never: true }"),
     ("--sleep-after 15m", "sleep_after { seconds: 900 }"),
     ("--strategy binpack", in_task("placement { strategy: PLACEMENT_STRATEGY_BINPACK }")),
     (

@@ -160,6 +160,7 @@ def test_a_swarm_that_dockers_client_reads_and_writes_keeps_what_docker_does_not
         encryption=specs.EncryptionConfig(encrypt_networks=True),
         strategy=types.PlacementStrategy.PLACEMENT_STRATEGY_BINPACK,
         rebalance=types.RebalancePolicy.REBALANCE_POLICY_ALWAYS,
+        lost_after=specs.LostAfter(never=True),
         dashboard=specs.DashboardConfig(port=8443),
         allowed_registries=["docker.io/library"],
     )
@@ -168,7 +169,7 @@ def test_a_swarm_that_dockers_client_reads_and_writes_keeps_what_docker_does_not
     spec.dispatcher.heartbeat_period.seconds = 5
     spec.orchestration.task_history_retention_limit = 3
     shape = responses.cluster(objects.Cluster(spec=spec))["Spec"]
-    for name in ("Strategy", "Rebalance", "EncryptNetworks", "DashboardPort", "AllowedRegistries"):
+    for name in ("Strategy", "Rebalance", "LostAfter", "EncryptNetworks", "DashboardPort", "AllowedRegistries"):
         del shape[name]
     del shape["Raft"]["ReadLease"]
     given = over_the_wire(shape)

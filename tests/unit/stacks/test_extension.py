@@ -41,6 +41,13 @@ def test_a_service_that_sleeps_needs_a_route() -> None:
         assert why in refusal(f"services: {{a: {{image: x, {key}}}}}")
 
 
+def test_lost_after_is_a_duration_or_never() -> None:
+    for text in ("1m30s", "0s", "never"):
+        assert extension_tree(spec(f"x-flota: {{lost_after: {text}}}")) == {"lost_after": text}
+    assert not spec("x-flota: {lost_after: default}").HasField("lost_after")
+    assert "or never" in refusal("services: {a: {image: x, x-flota: {lost_after: soon}}}")
+
+
 def test_routes_are_said_as_on_the_command_line() -> None:
     routes = [
         "shop.example.com,port=8080",

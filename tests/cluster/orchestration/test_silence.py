@@ -1,0 +1,43 @@
+"""Silence is not death, with real daemons and containers (docs/failures.md)."""
+
+import sys
+from pathlib import Path
+
+from flota.v1.types_pb2 import NODE_STATE_DOWN
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+
+def test_tasks_outlast_a_cut_and_a_restart_of_their_daemon(make_lab) -> None:
+    with Swarm(make_lab(1, 1)) as swarm:
+        lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
+
+        def create(name: str, *flags: str) -> None:
+            m1.flota("service", "create", "--detach", "--name", name, "--init", *flags, "busybox", "sleep", "9999")
+
+        def running() -> set[str]:
+            return {task.id for name in ("agent", "db") for task in swarm.tasks(name)}
+
+        def errors(name: str) -> str:
+            return m1.flota("service", "ps", "--no-trunc", "--format", "{{.Error}}", name)
+
+        create("agent", "--mode", "global")
+        create("db", "--constraint", "node.role==worker")
+        before = wait_until(lambda: ids if len(ids := running()) == 3 else None, "all run", 60)
+        m1.flota("service", "update", "--detach", "--lost-after", "never", "db")
+        m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s", "--lost-after", "1s")
+        assert "never" in m1.flota("service", "inspect", "--pretty", "db")
+
+        lab.partition(["w1"], ["m1"])
+        wait_until(lambda: swarm.nodes()["w1"].status.state == NODE_STATE_DOWN, "w1 is down", 60)
+        wait_until(lambda: "the task may still run" in errors("agent"), "the global task is set aside", 60)
+        assert "w1 is silent: no stand-in until the node is drained or removed" in errors("db")
+        assert m1.flota("service", "ls", "--filter", "name=db", "--format", "{{.Replicas}}").strip() == "0/1"
+        lab.heal()
+        wait_until(lambda: "w1" in swarm.ready() and running() == before, "the same tasks run", 60)
+        assert not errors("db").strip()
+
+        lab.upgrade("w1", Path(sys.prefix))
+        assert "its daemon stopped in order" in m1.flota("events", "--since", "10m", "--until", "0s")
+        assert running() == before
+        assert swarm.containers("w1") == 2
