@@ -172,17 +172,19 @@ class StatusWriter:
         if stored is None:
             return "gone"
         is_news = _is_news(stored.status, update.status)
-        if not is_news and not is_set_aside(stored):
+        confirms = update.status.confirmed and is_set_aside(stored)
+        if not is_news and not confirms:
             return "old"
         changed = Task()
         changed.CopyFrom(stored)
-        if is_set_aside(stored):
+        if confirms:
             changed.set_aside.reported_at.CopyFrom(timestamp(now))
         if not is_news:
             tx.update(changed)
             return "old"
         status = changed.status
         status.CopyFrom(update.status)
+        status.confirmed = False
         bound(status)
         if stored.evicted:
             status.error = status.error or stored.evicted

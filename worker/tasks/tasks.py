@@ -172,8 +172,12 @@ class Tasks:
         controller = self._controllers[assigned.id]
         status = controller.status
         goes_on = not controller.ends and (controller.runs or status.state < STARTING)
-        is_awaited = assigned.HasField("set_aside") and goes_on
-        if is_awaited or status.state > assigned.status.state:
+        if assigned.HasField("set_aside") and goes_on:
+            confirmation = TaskStatus()
+            confirmation.CopyFrom(status)
+            confirmation.confirmed = True
+            self._report(assigned.id, confirmation)
+        elif status.state > assigned.status.state:
             self._report(assigned.id, status)
 
     def _predecessor(self, successor: Controller) -> Controller | None:

@@ -776,7 +776,7 @@ class SetAside(_message.Message):
     """What was wanted of the task before."""
     @_builtins.property
     def reported_at(self) -> _timestamp_pb2.Timestamp:
-        """When its worker last reported it. A worker does so whenever it is sent a task that is set aside."""
+        """When its worker last confirmed its state (TaskStatus.confirmed). A worker does so whenever it is sent a task that is set aside."""
 
     def __init__(
         self,

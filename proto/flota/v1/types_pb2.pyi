@@ -1772,6 +1772,7 @@ class TaskStatus(_message.Message):
     APPLIED_AT_FIELD_NUMBER: _builtins.int
     APPLIED_BY_FIELD_NUMBER: _builtins.int
     UNREADY_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
     LOST_FIELD_NUMBER: _builtins.int
     state: Global___TaskState.ValueType
     message: _builtins.str
@@ -1781,6 +1782,10 @@ class TaskStatus(_message.Message):
     applied_by: _builtins.str
     unready: _builtins.bool
     """It runs, but its health check fails: no connections are sent to it (HealthConfig.ACTION_UNREADY)."""
+    confirmed: _builtins.bool
+    """In a report only: the worker was sent the task as set aside, and has found it to be in this state still. Other
+    reports of an unchanged state prove nothing: a worker repeats the last one to ask whether a manager answers.
+    """
     lost: _builtins.bool
     """Its container went with its machine (a reboot, say): the program has not failed."""
     @_builtins.property
@@ -1807,11 +1812,12 @@ class TaskStatus(_message.Message):
         applied_at: _timestamp_pb2.Timestamp | None = ...,
         applied_by: _builtins.str = ...,
         unready: _builtins.bool = ...,
+        confirmed: _builtins.bool = ...,
         lost: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "container", b"container", "ports", b"ports", "timestamp", b"timestamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_at", b"applied_at", "applied_by", b"applied_by", "confirmed", b"confirmed", "container", b"container", "error", b"error", "lost", b"lost", "message", b"message", "ports", b"ports", "state", b"state", "timestamp", b"timestamp", "unready", b"unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,7 +9,7 @@ import math
 import signal
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,6 +22,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 from flota.worker.agent.assignments import Assembly
 from flota.worker.agent.reporter import Reporter
+from flota.worker.autonomy import Autonomy
 from flota.worker.runtime.container import ContainerState, Exit, Phase, Running
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.tasks import Tasks
@@ -182,7 +183,8 @@ class Machine:
     async def lose_power(self) -> None:
         self.cut()
         await self.stop(in_order=False)
-        for id in list(self.kernel.programs):
+        lost = list(self.kernel.programs)
+        for id in lost:
             self.kernel.end(id, 137)
         for program in self.world.promises.programs:
             known = self._journal.open().get(program.task.id)
@@ -190,6 +192,10 @@ class Machine:
                 # Nobody can know how it ended.
                 program.succeeded = False
         self.kernel = Kernel(self)
+        for id in lost:
+            # Its log is left.
+            self.kernel.take(id)
+            self.kernel.end(id, 255)
 
     def boot(self) -> None:
         self.set()
@@ -204,7 +210,9 @@ class Machine:
 
     async def _run(self) -> None:
         self._reporter, self._resume = Reporter(), ""
-        self._tasks = Tasks(self.kernel.parts(), self._journal, self._reporter.put)
+        autonomy = Autonomy(self.id, None, (), self._reporter, lambda: self._session is not None)
+        parts = replace(self.kernel.parts(), managers_take_over=autonomy.managers_take_over)
+        self._tasks = Tasks(parts, self._journal, self._reporter.put)
         self._tasks.start(self._journal.open(), self.kernel.found())
         try:
             wait = 0.1

@@ -75,7 +75,9 @@ class Promises:
         task = program.task
         service = self._world.store.services.get(task.service_id)
         others = self._in_slot[task.service_id, place_of(task), task.job_iteration.index]
-        for other in others if service is not None else ():
+        # A node without managers restarts what crashed, and cannot know of a stand-in.
+        is_restart = any(other.task.id == task.id for other in others)
+        for other in others if service is not None and not is_restart else ():
             if other.ended is None or other.succeeded:
                 self._check_beside(service, program, other)
         others.append(program)
