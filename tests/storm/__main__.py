@@ -11,6 +11,7 @@ from pathlib import Path
 
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
+from tests.needs import TOOLS
 from tests.storm import checks, faults, image
 from tests.storm.storm import Storm
 
@@ -23,6 +24,7 @@ def main():
     parser.add_argument("--only", nargs="+", choices=kinds, metavar="FAULT", help=f"some of: {', '.join(kinds)}")
     options = parser.parse_args()
     chosen = [kinds[name] for name in options.only] if options.only else faults.FAULTS
+    os.environ["PATH"] += f":{TOOLS['haproxy'].parent}"
     # Take the lab down in any case.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     evidence = Path(f"build/storm/{options.seed}")

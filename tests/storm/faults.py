@@ -143,6 +143,22 @@ def job(storm):
             storm.next_node = storm.record.runs_of(name)[0].node
 
 
+def faulty_neighbour(storm):
+    """Routes of others that cannot work. They may be refused or closed, and must not change the answers of `web`."""
+    name = f"neighbour{len(storm.record.events)}"
+    with storm.event("services with faulty routes are created"):
+        storm.attempt("config", "create", "--label", "flota.front-door=page", name, "-", input="<p>sorry</p>" * 1700)
+        labels = (f"rule=Host(`z.{name}.test`)", "middlewares=missing@file")
+        for number, flags in enumerate((
+            ["--route", f"x.{name}.test,error-page={name}"],
+            ["--route", f"y.{name}.test,auth=http://nobody:1/"],
+            [f"--label=traefik.http.routers.{name}.{label}" for label in labels],
+        )):  # fmt: skip
+            storm.attempt(
+                "service", "create", "--detach", "--name", f"{name}-{number}", "--replicas", "0", *flags, "busybox"
+            )
+
+
 def _partition(storm, nodes, seconds):
     storm.lab.partition(nodes, storm.others(nodes))
     time.sleep(seconds)
@@ -173,5 +189,5 @@ def _suspended(storm, node):
 WORK = (deploy, job)
 FAULTS = (
     *(cut, cut, cut_one_way, cut_leader, cut_managers, flap, stall, slow_start),
-    *(power_loss, lost_quorum, crash, reboot, drain),
+    *(power_loss, lost_quorum, crash, reboot, drain, faulty_neighbour),
 )

@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
 from tests.storm import workloads
 from tests.storm.record import Event, Record, Request, now
 from tests.storm.witness import Witness
-from tests.storm.workloads import WEB_PORT, WORKLOADS
+from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
 
 _REQUESTS_A_SECOND = 10
 _REQUEST_SECONDS = 5.0
@@ -36,7 +36,7 @@ class Storm:
         self.managers = [name for name in self.lab.nodes if name.startswith("m")]
         # The node that the next fault shall hit, if it hits one.
         self.next_node = None
-        self._entries = itertools.cycle(self.lab.nodes.values())
+        self._entries = itertools.cycle(itertools.product((WEB_PORT, DOOR_PORT), self.lab.nodes.values()))
 
     def run(self, seconds, faults, work):
         with _repeated(self.witness.look, 0.1):
@@ -91,6 +91,10 @@ class Storm:
         if not self.wait(attempt, f"flota {' '.join(arguments[:2])} succeeds", step=2.0):
             raise RuntimeError(f"flota {' '.join(arguments)}: {errors[-1]}")
 
+    def attempt(self, *arguments, input=None):
+        """Run a command that may be refused."""
+        self.lab.nodes[self._manager()].exec(["flota", *arguments], check=False, input=input)
+
     def create(self, workload):
         self.flota("service", "create", *workload.arguments(self.folder))
 
@@ -119,6 +123,7 @@ class Storm:
         for workload in WORKLOADS.values():
             self.create(workload)
         self._wait_until_whole()
+        self.wait(lambda: all(map(_serves, self.lab.nodes.values())), "every node answers requests")
         if self.record.unrecovered:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
         self.record.began = now()
@@ -209,8 +214,8 @@ class Storm:
 
     def _ask(self, clients):
         away = self._away()
-        node = next(node for node in self._entries if node.name not in away)
-        clients.submit(lambda: self.record.requests.append(_request(node)))
+        port, node = next(entry for entry in self._entries if entry[1].name not in away)
+        clients.submit(lambda: self.record.requests.append(_request(node, port)))
 
     def _read_verdicts(self):
         if not (waiting := {one.service: one for one in self.record.deploys if not one.verdict}):
@@ -242,18 +247,22 @@ class Storm:
         return self.swarm.control(self._manager()).ListServices(ListServicesRequest(), timeout=limit).services
 
 
-def _request(node):
+def _serves(node):
+    return not any(_request(node, port).error for port in (WEB_PORT, DOOR_PORT))
+
+
+def _request(node, port):
     began = now()
-    connection = http.client.HTTPConnection(node.address, WEB_PORT, timeout=_REQUEST_SECONDS)
+    connection = http.client.HTTPConnection(node.address, port, timeout=_REQUEST_SECONDS)
     try:
-        connection.request("GET", "/")
+        connection.request("GET", "/", headers={"Host": WEB_HOST})
         answer = connection.getresponse()
         error = "" if answer.read() == b"storm\n" else f"a wrong answer with status {answer.status}"
     except (OSError, http.client.HTTPException) as failure:
         error = str(failure) or type(failure).__name__
     finally:
         connection.close()
-    return Request(node.name, began, now(), error)
+    return Request(node.name, began, now(), error and f"port {port}: {error}")
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 NETWORK = "storm"
-WEB_PORT = 8080
+WEB_PORT, DOOR_PORT, WEB_HOST = 8080, 80, "web.test"
 # Seconds of silence after which a single replica gets a stand-in by default (docs/failures.md).
 LOST_AFTER = 15.0
 
@@ -80,7 +80,7 @@ WEB = Workload(
     stop="QUIT",
     flags=(
         *("--publish", f"{WEB_PORT}:80", "--health-cmd", "wget -qO /dev/null 127.0.0.1", "--health-interval", "10s"),
-        *("--health-start-period", "60s", "--health-start-interval", "500ms"),
+        *("--health-start-period", "60s", "--health-start-interval", "500ms", "--route", WEB_HOST),
     ),
 )
 WORKLOADS = {

@@ -384,3 +384,16 @@ def test_tasks_are_replaced_for_other_configs_unless_the_service_wants_it_otherw
     update.image("app:1")
     update.go(seconds=10)
     assert not {task.id for task in update.tables.wanted()} & before
+
+
+@pytest.mark.parametrize(("ran_for", "state"), [(2, UpdateStatus.STATE_PAUSED), (20, UpdateStatus.STATE_COMPLETED)])
+def test_a_task_that_its_node_restarted_has_failed_if_it_crashed_within_the_monitor_time(ran_for, state) -> None:
+    update = Update(1, monitor=10)
+    update.image("app:2")
+    update.go()
+    (task,) = update.tables.wanted()
+    task.status.container.local_restarts = 1
+    task.status.container.first_ended_at.seconds = task.running_since_on_node.seconds + ran_for
+    update.tables.now += 60
+    update.go()
+    assert update.state == state
