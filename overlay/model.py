@@ -6,7 +6,7 @@ on it.
 
 import ipaddress
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 
 from flota.overlay.dns.names import NameTable
@@ -52,6 +52,14 @@ class Model:
     def by_id(self, network_id: str) -> tuple[Mapping[str, NetworkPeer], Mapping[str, NetworkService]]:
         """Peers and services of a network. Each is the same object for as long as it does not change."""
         return self._peers.get(network_id, {}), self._services.get(network_id, {})
+
+    def assignments(self) -> Iterator[AssignmentChange]:
+        """A complete set that leads to this model, without the networks of this node alone."""
+        for network_id, network in self.networks.items():
+            if network_id not in self.local:
+                yield AssignmentChange(network=network)
+                yield from (AssignmentChange(service=service) for service in self.services(network_id))
+                yield from (AssignmentChange(peer=peer) for peer in self.peers(network_id))
 
     def names(self, network_id: str) -> NameTable | None:
         """Names on a network. The ingress network has none: it is not for tasks to find each other on."""

@@ -5,8 +5,7 @@ crashed it finds out whether a manager will replace it, or whether its controlle
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable
 
 import structlog
 
@@ -18,24 +17,28 @@ from flota.overlay.liveness.suspicion import Suspicion
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.agent.reporter import Reporter
+from flota.worker.saved_networks import SavedNetworks
 from flota.worker.tasks.state_machine import is_over
 
 _log = structlog.get_logger("worker")
 # Seconds between looks at a session that does not answer.
 _LOOK = 0.25
+# Seconds that a new worker waits for the managers before it uses the networks that the last one saved.
+_FIRST_WAIT = 2.0
 
 
 class Autonomy:
     """Once per membership: give it the assignments and the statuses of this node's tasks, and `run` it.
 
-    `receivers` get the assignments from it.
+    `network` and `door` get the assignments from it.
     """
 
     def __init__(
         self,
         node_id: str,
         network: Network,
-        receivers: Sequence[Apply],
+        door: Apply,
+        saved: SavedNetworks,
         reporter: Reporter,
         has_session: Callable[[], bool],
     ) -> None:
@@ -43,13 +46,31 @@ class Autonomy:
         self._network = network
         self._reporter = reporter
         self._has_session = has_session
-        self._readiness = Readiness([partial(_apply, receiver) for receiver in receivers])
+        self._door = door
+        self._saved = saved
+        self._has_assignments = False
+        self._readiness = Readiness(self._pass_on)
         self._suspicion = Suspicion()
         self._avoided: set[str] = set()
 
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         """The managers' assignments."""
+        self._has_assignments = True
+        self._saved.discard()
         self._readiness.apply(changes, complete)
+
+    def _pass_on(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
+        try:
+            self._network.apply(changes, complete)
+        finally:
+            # Saved networks have no certificates: until the managers answer, the front door keeps its configuration.
+            if self._has_assignments:
+                self._door(changes, complete)
+
+    def save(self) -> None:
+        """Save the networks for the next worker, unless that is done."""
+        if self._has_assignments and not self._saved.exists:
+            self._saved.save(self._readiness.uncorrected(self._network.view().model.assignments()))
 
     def observed(self, task_id: str, status: TaskStatus) -> None:
         """The status of a task of this node."""
@@ -80,7 +101,13 @@ class Autonomy:
 
     async def run(self) -> None:
         """Probe, until cancelled."""
+        await asyncio.sleep(_FIRST_WAIT)
+        if not self._has_assignments and (saved := self._saved.load()):
+            _log.warning("no manager answers: using the networks as the last worker knew them")
+            self._readiness.apply(saved, complete=True)
         while True:
+            if not self._has_session():
+                self.save()
             await self._network.mute_unready()
             await self._probe()
             if self._has_session() and self._suspicion.is_calm:
@@ -120,10 +147,3 @@ class Autonomy:
             _log.warning("tasks do not answer: avoiding them until they do", tasks=sorted(new))
         if over := before - self._avoided:
             _log.info("tasks are no longer avoided", tasks=sorted(over))
-
-
-def _apply(receiver: Apply, changes: Iterable[AssignmentChange], complete: bool) -> None:
-    try:
-        receiver(changes, complete)
-    except Exception:  # noqa: BLE001 - a defect in the front door must not stop the balancers, nor the other way round
-        _log.exception("applying assignments failed with an internal error", by=receiver.__qualname__)

@@ -34,6 +34,7 @@ from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.entries import AccessParser
 from flota.worker.runtime import cdi
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.saved_networks import SavedNetworks
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.volume_calls import described, without_credentials
 
@@ -88,7 +89,8 @@ class Enrolment:
         self.autonomy = Autonomy(
             config.node_id or self.identity.node_id,
             network,
-            (network.apply, self._door.apply),
+            self._door.apply,
+            SavedNetworks(run),
             self._reporter,
             lambda: self.session.connected,
         )
@@ -122,6 +124,7 @@ class Enrolment:
         stack.push_async_callback(self._logs.stop)
         self._door.restore()
         stack.callback(metrics.register(self._door.metrics))
+        stack.callback(self.autonomy.save)
         running = [
             essential(self.session.run(), "the session with the managers"),
             essential(self._dispatch_messages(), "the managers' data about this node"),

@@ -62,6 +62,7 @@ from flota.worker.logs import TaskLog
 from flota.worker.logs.changes import Changes
 from flota.worker.runtime.container import Phase
 from flota.worker.runtime.runtime import Runtime
+from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.calls import ContainerCalls
 from flota.worker.standalone.container_index import ContainerIndex
@@ -226,6 +227,7 @@ class Worker:
         """The machine is in no cluster (any longer): take away what is here of one."""
         self.session_messages.forget()
         self._node.labels = {}
+        SavedNetworks(Path(self.config.run_directory)).discard()
         await close_door(Path(self.config.run_directory) / "door")
         await asyncio.to_thread(shutil.rmtree, Path(self.config.state_directory) / "door", ignore_errors=True)
         # No manager will send assignments: only this node's local networks exist.

@@ -5,7 +5,7 @@ A task that is down or suspected is passed on as not ready, and as the managers 
 a task ready, and never removes its addresses: its connections stay.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 
@@ -15,10 +15,10 @@ Apply = Callable[[Iterable[AssignmentChange], bool], None]
 
 
 class Readiness:
-    """`receivers` get all assignments, in their order."""
+    """`pass_on` gets all assignments."""
 
-    def __init__(self, receivers: Sequence[Apply]) -> None:
-        self._receivers = receivers
+    def __init__(self, pass_on: Apply) -> None:
+        self._pass_on = pass_on
         self._ready: dict[str, dict[str, NetworkPeer]] = {}
         self._down: set[str] = set()
         self._suspected: Set[Place] = frozenset()
@@ -46,6 +46,13 @@ class Readiness:
                     down.add((peer.network_id, peer.task_id))
         self._pass_on([*changes, *self._corrections(down)], complete)
 
+    def uncorrected(self, changes: Iterable[AssignmentChange]) -> Iterator[AssignmentChange]:
+        """What the receivers have, as the managers sent it."""
+        for change in changes:
+            if change.HasField("peer") and (change.peer.network_id, change.peer.task_id) in self._withheld:
+                change.peer.ready = True
+            yield change
+
     def set_down(self, task_id: str, down: bool) -> None:
         """A task of this node has ended or is unhealthy; or no longer."""
         if down != (task_id in self._down):
@@ -69,10 +76,6 @@ class Readiness:
     def _correct(self, places: set[Place]) -> None:
         if corrections := self._corrections(places):
             self._pass_on(corrections, False)
-
-    def _pass_on(self, changes: list[AssignmentChange], complete: bool) -> None:
-        for receiver in self._receivers:
-            receiver(changes, complete)
 
     def _corrections(self, places: set[Place]) -> list[AssignmentChange]:
         """The changes that are due for `places`, and for all that are withheld or suspected."""

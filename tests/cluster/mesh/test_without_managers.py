@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -86,6 +87,12 @@ def test_workers_carry_on(make_lab, flags, monkeypatch):
         until_served_by("w2")
         (flags / "sick-w1").unlink()
         until_served_by("w1", "w2")
+
+        # The next worker knows the networks from the last one.
+        before = w1.daemon
+        os.kill(w1.pid, signal.SIGHUP)
+        wait_until(lambda: w1.daemon not in ("", before), "w1 has a new daemon")
+        wait_until(lambda: "as the last worker knew them" in (w1.disk / "log").read_text(), "it stops waiting")
 
         crashed = task_on(w1).id
         (flags / "crash-w1").touch()

@@ -13,7 +13,7 @@ def peer(name, node="n1", ready=True):
 class Node:
     def __init__(self, *names):
         self.model = Model()
-        self.readiness = Readiness([self.model.apply])
+        self.readiness = Readiness(self.model.apply)
         self.assign(*map(peer, names), complete=True)
 
     def assign(self, *peers, complete=False):
