@@ -29,6 +29,9 @@ class LocalRestarts:
         policy, succeeded = task.spec.restart, outcome.state == COMPLETE
         if task.desired_state in ENDINGS or policy.condition == RestartPolicy.CONDITION_NONE:
             return None
+        if task.HasField("set_aside"):
+            # A stand-in may be running.
+            return None
         if succeeded and (policy.condition != RestartPolicy.CONDITION_ANY or task.desired_state == COMPLETE):
             return None
         if policy.max_attempts and self._attempts(task, now) >= policy.max_attempts:
