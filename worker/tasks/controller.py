@@ -216,13 +216,18 @@ class Controller:
 
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
+        now = asyncio.get_running_loop().time
         while self.status.state == RUNNING and not self._parts.again:
             delay = self._restarts.ended(self.task, self.status, outcome, time.time())
             if delay is None:
                 break
-            self._crash = outcome
+            self._crash, due = outcome, now() + delay
             await self._leave_networks()
-            if await self._parts.managers_take_over(self.id, self.status, delay):
+            if await self._parts.managers_take_over(self.id, self.status, 0.0):
+                break
+            # Managers that return must not prefer it to a stand-in that works.
+            self._observe(RUNNING, "ended while no manager answers: waiting to restart", outcome.error, unready=True)
+            if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break
             _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
             self._observe(RUNNING, self._restarts.restarted(outcome, time.time()), unready=True)

@@ -38,6 +38,7 @@ async def test_it_runs_again_after_its_delay_and_says_so():
     one = await crashed(node, task())
     await asyncio.sleep(4.9)
     assert (node.notes.count("launch"), node.attached) == (1, set())
+    assert one.controller.status.container.unhealthy
     await asyncio.sleep(0.2)
     status = one.controller.status
     assert (node.notes.count("launch"), status.container.local_restarts, status.container.unhealthy) == (2, 1, False)
@@ -111,3 +112,12 @@ async def test_the_crash_is_reported_if_it_is_not_restarted(what):
         node.managers.set()
     await one.until("FAILED")
     assert (node.notes.count("launch"), one.controller.status.container.exit_code) == (1, 1)
+
+
+@virtual
+async def test_a_task_that_may_have_a_stand_in_is_not_restarted():
+    node, made = Alone(), task()
+    made.set_aside.SetInParent()
+    one = await crashed(node, made)
+    await one.until("FAILED")
+    assert node.notes.count("launch") == 1
