@@ -203,7 +203,16 @@ def test_who_uses_secrets_configs_networks_and_volumes(page: Page) -> None:
         expect(page.locator("tr", has_text=name).first).to_contain_text(user)
 
 
-@pytest.mark.parametrize(("theme", "width"), [("light", 1440), ("dark", 1440), ("light", 375), ("dark", 375)])
+# Contrast depends on the theme and overflow on the width, so two combinations cover both.
+@pytest.mark.parametrize(
+    ("theme", "width"),
+    [
+        ("light", 1440),
+        ("dark", 375),
+        pytest.param("dark", 1440, marks=pytest.mark.soak),
+        pytest.param("light", 375, marks=pytest.mark.soak),
+    ],
+)
 def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: int) -> None:
     with dashboard(lab.nodes["m2"].host) as link:
         page = visit(browser, link, theme=theme, width=width)

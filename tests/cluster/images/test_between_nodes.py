@@ -27,6 +27,19 @@ RUN rm -r /srv/app
 """
 
 
+def test_an_image_is_built_on_one_node_and_runs_on_three(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    lab = make_lab(3)
+    for name, text in (
+        ("debian:bookworm-slim", "FROM busybox\nRUN echo base > /base\n"),
+        ("shop", 'FROM debian:bookworm-slim\nRUN cp /base /shop\nCMD ["tail", "-f", "/shop"]\n'),
+    ):
+        (tmp_path / "Dockerfile").write_text(text)
+        docker(lab.nodes["m1"].run_directory, "build", "-q", "-t", name, str(tmp_path))
+    runs_on_three(lab)
+
+
+# Most of its time goes into making, packing and unpacking Debian's Python.
+@pytest.mark.soak
 def test_the_example_is_built_on_one_node_and_runs_on_three(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     archive = tmp_path / "base.tar"
     subprocess.run([EXAMPLE / "build", archive], check=True, stdout=subprocess.DEVNULL)
@@ -39,7 +52,12 @@ def test_the_example_is_built_on_one_node_and_runs_on_three(make_lab: Callable[.
     (tmp_path / "slim/apt-get").chmod(0o755)
     docker(m1.run_directory, "build", "-q", "-t", "debian:bookworm-slim", str(tmp_path / "slim"))
     docker(m1.run_directory, "build", "-t", "shop", "--build-arg", "APP_VERSION=3", str(EXAMPLE))
+    runs_on_three(lab)
 
+
+def runs_on_three(lab: Lab) -> None:
+    """The images shop and debian:bookworm-slim, which only m1 has, run on the other nodes too."""
+    m1 = lab.nodes["m1"]
     docker(m1.run_directory, "service", "create", "--name", "shop", "--mode", "global", "-d", "shop")
     with Swarm(lab) as swarm:
         wait_until(lambda: len(swarm.running("shop")) == 3, "it runs on all three")
