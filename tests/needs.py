@@ -28,6 +28,7 @@ TOOLS: dict[str, Path | str] = {
     "git": "git",
     "groff": "groff",
     "haproxy": CACHE / "haproxy/haproxy",
+    "ip": "ip",
     "iptables": "iptables-nft",
     "journald": "/lib/systemd/systemd-journald",
     "libfiu": CACHE / "fiu/fiu_posix_preload.so",

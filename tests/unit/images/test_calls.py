@@ -23,6 +23,8 @@ from flota.worker.images.errors import ImageNotFound
 from flota.worker.images.store import ImageStore
 from tests.unit.images.making import MadeImage, docker_save, parts, tar
 
+pytestmark = pytest.mark.needs("root")
+
 ONE = MadeImage([tar([("x", b"x")])])
 
 

@@ -30,6 +30,8 @@ from flota.worker.images.nodes.fetching import NodesUnavailable, OtherNodes
 from flota.worker.images.store import ImageStore
 from tests.unit.images.making import INDEX, MANIFEST, MadeImage, directory, docker_save, parts, sha256, tar
 
+pytestmark = pytest.mark.needs("root")
+
 BASE = tar([directory("etc"), ("etc/name", b"base")])
 BIG = tar([("big", bytes(range(256)) * 8192)])
 APP = MadeImage([BASE, BIG], {"Cmd": ["/app"]})

@@ -15,6 +15,8 @@ from flota.worker.images import tar_split
 from flota.worker.images.unpack import unpack
 from tests.unit.images.making import directory, entry, link, sha256, tar
 
+pytestmark = pytest.mark.needs("root")
+
 KINDS = [
     directory("./", mode=0o711),
     directory("usr", mtime=1000),

@@ -17,6 +17,8 @@ from flota.worker.images.index import ImageRecord
 from flota.worker.images.store import ImageStore
 from tests.unit.images.making import MadeImage, directory, docker_save, parts, tar
 
+pytestmark = pytest.mark.needs("root")
+
 BASE = tar([directory("etc"), ("etc/passwd", b"root:x:0:0::/:/bin/sh\n"), ("data", b"x" * 200_000)])
 ONE = MadeImage([BASE], {"Cmd": ["one"]})
 TWO = MadeImage([BASE, tar([("two", b"2")])], {"Cmd": ["two"], "Labels": {"keep": "no"}})

@@ -23,6 +23,8 @@ from flota.worker.images.store import ImageStore
 from flota.worker.images.unpack import Unpacked, unpack
 from tests.unit.images.making import INDEX, MadeImage, directory, docker_save, layout, parts, sha256, tar
 
+pytestmark = pytest.mark.needs("root")
+
 BASE = tar([directory("etc"), ("etc/passwd", b"root:x:0:0::/:/bin/sh\n"), directory("tmp", mode=0o1777)])
 TOP = tar([("app", b"app"), ("tmp/x", b""), ("etc/.wh.passwd", b"")])
 ONE = MadeImage([BASE], {"Cmd": ["sh"]})

@@ -17,6 +17,8 @@ from flota.worker.images.errors import BadLayer
 from flota.worker.images.unpack import Unpacked, total_size, unpack
 from tests.unit.images.making import Entries, directory, entry, link, sha256, tar
 
+pytestmark = pytest.mark.needs("root")
+
 
 @pytest.fixture
 def target(tmp_path: Path) -> Path:

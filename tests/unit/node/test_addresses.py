@@ -139,12 +139,14 @@ async def test_networks_traffic_goes_to_the_advertised_address_unless_told() -> 
         await addresses.data_path_address("192.0.2.5:1", "192.0.2.2:2377", having(ETH0))
 
 
+@pytest.mark.needs("ip")
 async def test_this_machine_has_a_loopback() -> None:
     found = {one.name: one for one in await addresses.machine_interfaces()}
     assert found["lo"].kind == "loopback"
     assert "127.0.0.1" in found["lo"].addresses
 
 
+@pytest.mark.needs("ip")
 async def test_this_machines_interfaces_are_found_by_any_of_their_addresses() -> None:
     for interface in await addresses.machine_interfaces():
         for address in interface.addresses:

@@ -25,6 +25,8 @@ from tests.addresses import free_address
 from tests.cluster.waiting import wait_until
 from tests.unit.cli.daemon import Daemon
 
+pytestmark = pytest.mark.needs("pgrep")
+
 
 @pytest.fixture
 def daemon(tmp_path: Path) -> Iterator[Daemon]:

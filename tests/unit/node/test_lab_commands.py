@@ -27,6 +27,7 @@ def test_a_subnet_that_labs_cannot_have_is_refused_before_anything_is_made(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.needs("ip")
 def test_a_subnet_of_another_lab_is_taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(layout, "RUN", tmp_path / "run")
     monkeypatch.setattr(layout, "STATE", tmp_path / "state")
