@@ -31,6 +31,7 @@ from flota.manager.controllers.addresses import FloatingAddresses
 from flota.manager.controllers.features import Features
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.sleeping import SleepingServices
+from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher.silent_nodes import SilentNodes
@@ -296,6 +297,7 @@ class Manager:
             self._node_calls,
             self._control,
             self._audit,
+            StackController(self._operations, self._control.warnings),
             Features(self.store, self._members, self._level_of, self.config.node_id),
             UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
             RootRotator(self.store),

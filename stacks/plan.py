@@ -1,25 +1,38 @@
 """The plan of a deploy: compares a stack with its current objects. Pure.
 
 Both sides are converted to Compose keys (translation/back.py), flattened to `key: value`, and compared. So the user
-reads `deploy.replicas: 2 → 3`, and files with the same meaning show no differences.
+reads `deploy.replicas: 2 → 3`, and files with the same meaning show no differences. Each step also has the
+spec that it writes, so what is shown is what is executed (changes.py).
 """
 
 from __future__ import annotations
 
+import copy
+import hashlib
 import json
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Literal
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal, cast
 
 from flota.specs.defaults import with_defaults
 from flota.specs.service_tasks import is_another
+from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.adapting import adapted, network_differences
 from flota.stacks.translation.back import mounts_of, network_tree, service_tree, short_name, unsupported, volume_tree
-from flota.stacks.translation.stack import Stack
-from flota.stacks.versions import Chosen, choose_config, choose_secret, family, labels_wanted, unwanted, with_versions
-from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from flota.stacks.versions import (
+    OBJECT,
+    Chosen,
+    choose_config,
+    choose_secret,
+    family,
+    labels_wanted,
+    unwanted,
+    with_versions,
+)
+from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from flota.v1.types_pb2 import Mount
+from flota.v1.stack_pb2 import StackPlan
+from flota.v1.types_pb2 import Annotations, Mount
 
 # refuse: the deploy would fail. keep: it stays although the file differs. same: nothing to do.
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
@@ -47,19 +60,9 @@ class Step:
     # The number of tasks that are replaced, or that stop when a service is removed.
     tasks: int = 0
     note: str = ""
-
-
-@dataclass
-class StackState:
-    """The stack's existing objects, by name; and all networks, by id, as services refer to them by id."""
-
-    services: Mapping[str, Service] = field(default_factory=dict)
-    networks: Mapping[str, Network] = field(default_factory=dict)
-    secrets: Mapping[str, Secret] = field(default_factory=dict)
-    configs: Mapping[str, Config] = field(default_factory=dict)
-    all_networks: Mapping[str, Network] = field(default_factory=dict)
-    # The number of tasks of each service, by name.
-    tasks: Mapping[str, int] = field(default_factory=dict)
+    # The spec to write, and the id of the existing object. Neither is shown.
+    spec: ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec | None = field(default=None, compare=False, repr=False)
+    object_id: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -74,20 +77,72 @@ class Plan:
         """The steps with changes."""
         return [step for step in self.steps if step.action in ("create", "change", "remove", "refuse")]
 
+    @property
+    def digest(self) -> str:
+        """Identifies the changes as they are shown, apart from the numbers of tasks."""
+        shown = [
+            (step.kind, step.name, step.action, step.note, [(each.key, each.old, each.new) for each in step.changes])
+            for step in self.changes
+        ]
+        return hashlib.sha256(json.dumps(shown).encode()).hexdigest()
+
+    def with_refusal(self, kind: str, name: str, reason: str) -> Plan:
+        """The plan with the managers' refusal of one object."""
+        if any((step.kind, step.name, step.action) == (kind, name, "refuse") for step in self.steps):
+            return self
+        others = tuple(step for step in self.steps if (step.kind, step.name) != (kind, name))
+        return replace(self, steps=(*others, Step(kind, name, "refuse", note=reason)))
+
+    def to_message(self) -> StackPlan:
+        """The part that users see."""
+        message = StackPlan()
+        for step in self.steps:
+            added = message.steps.add(
+                kind=step.kind,
+                name=step.name,
+                action=step.action,
+                restarts=step.restarts,
+                tasks=step.tasks,
+                note=step.note,
+            )
+            for each in step.changes:
+                added.differences.add(key=each.key, old=each.old, new=each.new)
+        return message
+
+    @classmethod
+    def from_message(cls, stack: str, message: StackPlan) -> Plan:
+        """A plan that the managers have made; it can be shown, but not executed."""
+
+        def change(each: StackPlan.Difference) -> Change:
+            return Change(
+                each.key, each.old if each.HasField("old") else None, each.new if each.HasField("new") else None
+            )
+
+        def step(each: StackPlan.Step) -> Step:
+            changes = tuple(map(change, each.differences))
+            return Step(each.kind, each.name, cast(Action, each.action), changes, each.restarts, each.tasks, each.note)
+
+        return cls(stack, tuple(map(step, message.steps)))
+
 
 def plan(
     stack: Stack,
     there: StackState,
     *,
     prune: bool = False,
+    keep_objects: bool = False,
     resolve_image: str = "always",
     same_secret: Callable[[Secret, SecretSpec], bool] = lambda secret, spec: True,
 ) -> Plan:
-    """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec."""
+    """Plan the deploy of `stack`. `same_secret` compares a secret's content with that of a spec.
+
+    With `keep_objects`, pruning removes only services.
+    """
     steps: list[Step] = []
     secrets: dict[str, str] = {}
     configs: dict[str, str] = {}
     external = {name for _, name in stack.external}
+    network_names = {id: network.spec.annotations.name for id, network in there.all_networks.items()}
     for network in stack.networks:
         steps.append(_network(network.annotations.name, there, stack, network))
     for secret in stack.secrets:
@@ -99,7 +154,11 @@ def plan(
         configs[config.annotations.name] = chosen.name
         steps.append(_file("config", config, there.configs, chosen, _content(config, there.configs, chosen)))
     for service in sorted(stack.services, key=lambda spec: spec.annotations.name):
-        steps.append(_service(with_versions(service, secrets, configs), there, stack.name, resolve_image))
+        spec = with_versions(service, secrets, configs)
+        existing = there.services.get(spec.annotations.name)
+        spec = spec if existing is None else adapted(spec, existing.spec, resolve_image)
+        step = _service(spec, there, stack.name, network_names)
+        steps.append(replace(step, spec=spec, object_id="" if existing is None else existing.id))
 
     def wanted(specs: Iterable[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]) -> set[str]:
         return external | {spec.annotations.name for spec in specs}
@@ -110,7 +169,8 @@ def plan(
         ("secret", set(unwanted(there.secrets, wanted(stack.secrets)))),
         ("config", set(unwanted(there.configs, wanted(stack.configs)))),
     )
-    steps += [_left(kind, name, prune, there) for kind, names in left for name in sorted(names)]
+    for kind, names in left[:1] if keep_objects else left:
+        steps += [_left(kind, name, prune, there) for name in sorted(names)]
     return Plan(stack.name, tuple(steps))
 
 
@@ -126,18 +186,19 @@ def differences(old: ServiceSpec, new: ServiceSpec, networks: Mapping[str, str])
 
 def _left(kind: str, name: str, prune: bool, there: StackState) -> Step:
     if prune:
-        return Step(kind, name, "remove", tasks=there.tasks.get(name, 0) if kind == "service" else 0)
+        tasks = there.tasks.get(name, 0) if kind == "service" else 0
+        return Step(kind, name, "remove", tasks=tasks, object_id=getattr(there, f"{kind}s")[name].id)
     return Step(kind, name, "keep", note="the files do not have it any longer; --prune removes it")
 
 
 def _network(name: str, there: StackState, stack: Stack, spec: Any) -> Step:
     if name not in there.networks:
         tree = network_tree(spec, short_name(stack.name, name), stack.name)
-        return Step("network", name, "create", _compared({}, tree))
+        return Step("network", name, "create", _compared({}, tree), spec=spec)
     differing = network_differences(there.networks[name].spec, spec)
     if differing:
         note = f"it stays as it is, although the file says something else about {', '.join(differing)}"
-        return Step("network", name, "keep", note=note)
+        return Step("network", name, "keep", note=note, spec=spec)
     return Step("network", name, "same")
 
 
@@ -153,10 +214,14 @@ def _file(
         existing = there[chosen.name]
         labels = labels_wanted(spec, existing)
         changes = _compared({"labels": dict(existing.spec.annotations.labels)}, {"labels": labels})
-        return Step(kind, name, "change" if changes else "same", changes)
+        relabelled = type(spec)(annotations=Annotations(name=chosen.name, labels=labels))
+        return Step(kind, name, "change" if changes else "same", changes, spec=relabelled, object_id=existing.id)
     if not chosen.rotates:
-        return Step(kind, name, "create")
-    return Step(kind, name, "change", content, note=f"its content differs: {chosen.name} is made of it")
+        return Step(kind, name, "create", spec=spec)
+    version = copy.deepcopy(spec)
+    version.annotations.name = chosen.name
+    version.annotations.labels[OBJECT] = name
+    return Step(kind, name, "change", content, note=f"its content differs: {chosen.name} is made of it", spec=version)
 
 
 def _content(spec: ConfigSpec, there: Mapping[str, Config], chosen: Chosen) -> tuple[Change, ...]:
@@ -171,17 +236,16 @@ def _content(spec: ConfigSpec, there: Mapping[str, Config], chosen: Chosen) -> t
     return (change,) if change.old != change.new else ()
 
 
-def _service(asked: ServiceSpec, there: StackState, stack: str, resolve_image: str) -> Step:
+def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[str, str]) -> Step:
     name = asked.annotations.name
     existing = there.services.get(name)
     if existing is None:
         return Step("service", name, "create", _compared({}, _told(asked, stack)))
-    names = {id: network.spec.annotations.name for id, network in there.all_networks.items()}
-    old = with_defaults(existing.spec)
-    new = with_defaults(adapted(asked, existing.spec, resolve_image))
+    old, new = with_defaults(existing.spec), with_defaults(asked)
     for attachment in old.task.networks:
         attachment.target = names.get(attachment.target, attachment.target)
     _forget_ids(old)
+    new.task.container.registry_auth = ""
     if (old.WhichOneof("mode") or "") != (new.WhichOneof("mode") or ""):
         change = Change("deploy.mode", _mode(old), _mode(new))
         return Step("service", name, "refuse", (change,), note="the mode of a service cannot change: remove it first")

@@ -1,28 +1,46 @@
-"""Data of the command line about a stack, stored in the cluster: its revisions, and the deploy lock.
+"""A stack's revisions, and the configs in which clients keep them and the deploy lock below feature level 4. Pure.
 
-Both are configs with the stack's label and the label of flota.v1.stack_records.
-A revision's content is a StackRevision, compressed.
+These configs have the stack's label and the label of flota.v1.stack_records.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 import zlib
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_pb2 import StackRevision
+from flota.stacks.model import Stack, StackState
+from flota.stacks.translation.names import NAMESPACE
+from flota.stacks.versions import family, name_of
+from flota.v1.objects_pb2 import Config, Secret
+from flota.v1.specs_pb2 import NetworkSpec, ServiceSpec
+from flota.v1.stack_pb2 import StackRevision, StoredRevision
+from flota.v1.stack_records import RECORD
+
+T = TypeVar("T", Secret, Config)
 
 REVISION, TURN = "revision", "turn"
 # The outcome of a revision: converged, or why not.
 OUTCOME = "flota.stack.outcome"
-# The size limit of a config (exclusive).
+CONVERGED = "converged"
+# Labels of the deploy lock: who holds it, and a counter that the holder raises to renew it.
+HOLDER, BEAT = "flota.stack.holder", "flota.stack.beat"
+# The holder of a lock that was not renewed for this many seconds counts as dead. Longer than an election.
+LEASE_SECONDS = 20.0
+# The number of revisions that are kept.
+KEPT = 10
+# The size limit of a config, and so of a packed revision (exclusive).
 MOST_BYTES = 1000 << 10
 # Limit of the unpacked size, against damaged or malicious records.
 _MOST_UNPACKED = 64 << 20
 _LONGEST_STACK = 40
+_LONGEST_OUTCOME = 300
+_NUMBER = re.compile(r"\.revision\.([1-9][0-9]{0,17})$")
 
 
 def record_name(stack: str, ending: str) -> str:
@@ -67,3 +85,96 @@ def referenced(revisions: Iterable[StackRevision]) -> tuple[set[str], set[str]]:
             secrets |= {each.secret_name for each in spec.task.container.secrets}
             configs |= {each.config_name for each in spec.task.container.configs}
     return secrets, configs
+
+
+def as_config(stored: StoredRevision) -> Config:
+    """The config in which older releases keep a revision."""
+    config = Config(id=stored.id, meta=stored.meta)
+    config.spec.data = stored.content
+    config.spec.annotations.name = record_name(stored.stack, f"revision.{stored.number}")
+    config.spec.annotations.labels.update({NAMESPACE: stored.stack, RECORD: REVISION})
+    if stored.outcome:
+        config.spec.annotations.labels[OUTCOME] = stored.outcome
+    return config
+
+
+def from_config(config: Config) -> StoredRevision | None:
+    """The revision that a config holds; None for any other config."""
+    labels = config.spec.annotations.labels
+    numbered = _NUMBER.search(config.spec.annotations.name)
+    if labels.get(RECORD) != REVISION or not labels.get(NAMESPACE) or numbered is None:
+        return None
+    return StoredRevision(
+        id=config.id,
+        meta=config.meta,
+        stack=labels[NAMESPACE],
+        number=int(numbered[1]),
+        outcome=labels.get(OUTCOME, ""),
+        content=config.spec.data,
+    )
+
+
+def short_outcome(outcome: str) -> str:
+    """An outcome as it is stored: one short line."""
+    return " ".join(outcome.split())[:_LONGEST_OUTCOME]
+
+
+def summary_of(counted: Iterable[str]) -> str:
+    """Counts changes such as "secret rotated": 2 services changed, 1 secret rotated."""
+    parts = []
+    for key, count in sorted(Counter(counted).items(), key=lambda item: not item[0].startswith("service")):
+        kind, _, verb = key.partition(" ")
+        parts.append(f"{count} {kind}{'s' if count > 1 else ''} {verb}")
+    return ", ".join(parts)
+
+
+def next_revision(draft: bytes, past: Sequence[StoredRevision], summary: str, now: float) -> StoredRevision:
+    """The revision for a deploy, without an id; or the newest of `past` if the deploy changed nothing. Slow."""
+    revision = unpack(draft)
+    assert revision is not None
+    newest = unpack(past[0].content) if past else None
+    if newest is not None and not summary and _content(newest) == _content(revision):
+        return past[0]
+    revision.revision = past[0].number + 1 if past else 1
+    revision.summary = summary or "nothing changed"
+    revision.deployed_at.FromNanoseconds(int(now * 1e9))
+    return StoredRevision(stack=revision.stack, number=revision.revision, content=pack(revision))
+
+
+def _content(revision: StackRevision) -> list[bytes]:
+    specs: list[ServiceSpec | NetworkSpec] = [*revision.services, *revision.networks]
+    return sorted(spec.SerializeToString(deterministic=True) for spec in specs)
+
+
+def stack_of(name: str, revision: StackRevision) -> Stack:
+    """A revision as a stack to deploy. Its secrets and configs must still exist."""
+    secrets, configs = referenced([revision])
+    external = [*(("secret", each) for each in sorted(secrets)), *(("config", each) for each in sorted(configs))]
+    return Stack(name, list(revision.services), list(revision.networks), external=external)
+
+
+class Trimmed(NamedTuple):
+    """Superseded versions of secrets and configs."""
+
+    # The kind and id of each that no kept revision needs.
+    unneeded: list[tuple[str, str]]
+    # A line about the secrets that only revisions need; empty if there are none.
+    notice: str
+
+
+def trim(past: Sequence[StoredRevision], there: StackState) -> Trimmed:
+    """Sort out the superseded versions; `past` has the newest revision first. Slow."""
+    secrets, configs = referenced(filter(None, (unpack(each.content) for each in past[:KEPT])))
+    old_secrets = _superseded(there.secrets)
+    unneeded = [("secret", id) for name, id in old_secrets.items() if name not in secrets]
+    unneeded += [("config", id) for name, id in _superseded(there.configs).items() if name not in configs]
+    used = {each.secret_name for service in there.services.values() for each in service.spec.task.container.secrets}
+    kept = ", ".join(sorted(name for name in old_secrets if name in secrets and name not in used))
+    notice = f"Kept for `flota stack rollback`: secret {kept} (`flota secret rm` removes it for good)" if kept else ""
+    return Trimmed(unneeded, notice)
+
+
+def _superseded(things: Mapping[str, T]) -> dict[str, str]:
+    """The ids of versions that have a newer one, by name."""
+    names = sorted({name_of(thing) for thing in things.values()})
+    return {each.spec.annotations.name: each.id for name in names for each in family(name, things.values())[1:]}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -56,10 +57,17 @@ class LineSink(ABC):
         self._parts.clear()
 
 
-async def follow(session: Session, selector: LogSelector, options: LogOptions, writer: LineSink) -> None:
+async def follow(
+    session: Session,
+    selector: LogSelector,
+    options: LogOptions,
+    writer: LineSink,
+    reselect: Callable[[], Awaitable[bool]] | None = None,
+) -> None:
     """Give `writer` the existing lines and, with options.follow, new ones, until the stream ends.
 
-    A followed stream that breaks is reopened at the same position; no line is given twice.
+    A followed stream that breaks is reopened at the same position; no line is given twice. Before a stream is
+    opened, `reselect` may change `selector`; it returns False when nothing is left to follow.
     """
     import grpc
 
@@ -70,6 +78,8 @@ async def follow(session: Session, selector: LogSelector, options: LogOptions, w
     try:
         while True:
             try:
+                if reselect is not None and not await reselect():
+                    return
                 stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=options))
                 async for answer in stream:
                     deadline = time.monotonic() + RECONNECT_SECONDS

@@ -12,8 +12,7 @@ from flota.client.errors import NotConverged
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_true
 from flota.specs.convergence import Convergence, Goal, Progress, update_mark
-from flota.specs.service_tasks import is_idle
-from flota.specs.syntax.units import NANO, format_duration
+from flota.specs.stability import Stability, Stuck
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import StoreAction
@@ -22,17 +21,14 @@ if TYPE_CHECKING:
     from flota.client.session import Session
 
 REDRAW_SECONDS = 0.1
-# A global service without any task after this time has no suitable node.
-_NO_NODE_SECONDS = 3.0
 _LOG_LINES = 10
 
 
-class _Failed(NotConverged):
-    """A failure whose report is not complete yet."""
-
-    def __init__(self, reason: str, task_id: str, advice: Sequence[str]) -> None:
-        super().__init__(reason)
-        self.task_id, self.advice = task_id, advice
+async def failure_report(session: Session, reason: str, task_id: str, advice: Sequence[str]) -> str:
+    """The reason, then the last log lines of the failed task if there is one, then the advice."""
+    lines = await last_lines(session, task_id, _LOG_LINES) if task_id else []
+    logs = [f"Last log lines of task {task_id[:12]}:", *(f"  {line}" for line in lines)] if lines else []
+    return "\n".join([reason, *logs, *advice])
 
 
 class Waiter:
@@ -63,16 +59,7 @@ class Waiter:
             for service in services
         }
         self._display = display or Display()
-        self._since: dict[str, float] = {}
-        # When services that are ready now will count as stable.
-        self._dues: list[float] = []
-        self._start = time.monotonic()
-        self._standstill = standstill
-        # The last progress, and its time.
-        self._picture: object = None
-        self._moved = self._start
-        # Extra time for an update's own delays.
-        self._pause = 0.0
+        self._stability = Stability(self._services, time.monotonic(), standstill)
 
     def history(self, tasks: Sequence[Task]) -> None:
         """Earlier tasks: their failures do not count."""
@@ -84,20 +71,16 @@ class Waiter:
         """Return when all services are stable. Raises NotConverged."""
         try:
             await until_true(self._follow)
-        except _Failed as failed:
-            raise NotConverged("\n".join([str(failed), *await self._logs(failed.task_id), *failed.advice])) from None
+        except Stuck as stuck:
+            raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:
             self._display.close()
-
-    async def _logs(self, task_id: str) -> list[str]:
-        lines = await last_lines(self._session, task_id, _LOG_LINES) if task_id else []
-        return [f"Last log lines of task {task_id[:12]}:", *(f"  {line}" for line in lines)] if lines else []
 
     async def _follow(self, hear: Callable[[], None]) -> bool:
         """Follow one stream; False when it ended before all was stable."""
         async for _ in self._messages():
             hear()
-            if self._look():
+            if self._stability.check(time.monotonic(), self._display):
                 return True
         return False
 
@@ -148,18 +131,12 @@ class Waiter:
 
     def _next_check(self) -> float | None:
         """Seconds until a time limit must be checked."""
-        now = time.monotonic()
-        # Only for services that were not stable at the last check: a time in the past would not wait at all.
-        dues = list(self._dues)
-        if now < self._start + _NO_NODE_SECONDS:
-            dues.append(self._start + _NO_NODE_SECONDS)
+        dues = [self._stability.next_check(time.monotonic())]
         if self._display.due:
-            dues.append(now + REDRAW_SECONDS)
-        if self._dues:
-            dues.append(now + 1.0)  # Wake up every second to show the countdown.
-        if self._standstill is not None:
-            dues.append(max(now + REDRAW_SECONDS, self._moved + self._standstill + self._pause))
-        return max(0.0, min(dues) - now) if dues else None
+            dues.append(REDRAW_SECONDS)
+        if self._stability.counting_down:
+            dues.append(1.0)  # Wake up every second to show the countdown.
+        return min((due for due in dues if due is not None), default=None)
 
     def _apply(self, message: WatchMessage) -> None:
         removed = message.kind == StoreAction.KIND_REMOVE
@@ -174,53 +151,6 @@ class Waiter:
             case "node":
                 for convergence in self._services.values():
                     convergence.nodes[thing.node.id] = thing.node
-
-    def _look(self) -> bool:
-        """Show the progress; True when all services are stable. Raises NotConverged."""
-        now = time.monotonic()
-        stable = True
-        self._dues.clear()
-        for service_id, convergence in self._services.items():
-            name = convergence.service.spec.annotations.name
-            progress = convergence.progress()
-            if progress.failure:
-                self._display.show(name, progress, None)
-                reason = f"service {name} does not converge: {progress.failure}"
-                raise _Failed(reason, progress.failed_task_id, convergence.advice())
-            stopped = is_idle(convergence.service)
-            no_tasks = not (progress.converged or progress.wanted or stopped or convergence.updating)
-            if no_tasks and now - self._start > _NO_NODE_SECONDS:
-                self._display.note(f"{name}: no node takes its tasks now; they start when one does")
-                continue
-            if not progress.converged:
-                self._since.pop(service_id, None)
-                self._display.show(name, progress, None)
-                stable = False
-                continue
-            since = self._since.setdefault(service_id, now)
-            left = 0.0 if convergence.is_job else max(0.0, since + convergence.monitor - now)
-            self._display.show(name, progress, left)
-            if left > 0:
-                self._dues.append(now + left)
-                stable = False
-        if not stable:
-            self._check_standstill(now)
-        return stable
-
-    def _check_standstill(self, now: float) -> None:
-        """Raise NotConverged after too long without progress, with the services that are stuck."""
-        left = [each for each in self._services.values() if not each.progress().converged]
-        picture = [
-            (each.service.spec.annotations.name, [(line.place, line.state) for line in each.progress().lines])
-            for each in left
-        ]
-        if picture != self._picture or not left:
-            self._picture, self._moved = picture, now
-        self._pause = max((each.pause for each in left), default=0.0)
-        if self._standstill is not None and now - self._moved >= self._standstill + self._pause:
-            reasons = "; ".join(f"service {each.service.spec.annotations.name}: {each.standing()}" for each in left)
-            since = format_duration(round(self._standstill * NANO))
-            raise NotConverged(f"nothing has moved for {since}, so the wait is over: {reasons}")
 
 
 class Display:

@@ -7,22 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from aiohttp import web
 
-from flota.cli.commands.stack_history import stack_of
-from flota.cli.stack.deploying import Deployment
-from flota.cli.stack.history import find as find_revision
-from flota.cli.stack.history import revisions_of
-from flota.cli.stack.inventory import inventory
-from flota.cli.stack.planning import plan_of
-from flota.cli.stack.removing import remove_stack
 from flota.client.errors import ClientError
 from flota.client.human import natural, seconds_of
-from flota.client.session import Session
+from flota.client.stacks import actions
+from flota.client.stacks.inventory import find_revision, history, inventory
+from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.pages import CLUSTER, PICTURES, session_of, show
 from flota.dashboard.pictures import ServicePicture
@@ -31,10 +26,11 @@ from flota.stacks.compose.files import without_files
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.errors import ComposeError
+from flota.stacks.model import Stack
 from flota.stacks.plan import Plan
 from flota.stacks.translation import exporting
 from flota.stacks.translation.names import check_stack_name
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import ListNetworksRequest
 
 routes = web.RouteTableDef()
@@ -78,7 +74,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
         services = [each for each in app[PICTURES].services(app[CLUSTER].tables) if each.stack == name]
         if not services and job is None:
             raise web.HTTPNotFound(text=f"No stack is called {name}.")
-        revisions = revisions_of(await inventory(session_of(request), name))
+        revisions = await history(session_of(request), name)
         return {
             "name": name,
             "services": services,
@@ -175,34 +171,50 @@ async def plan(request: web.Request) -> web.StreamResponse:
     """Show what a deploy would change, without changing anything."""
     draft, found = await _draft(request)
     if found is not None:
-        warnings: list[str] = list(found.warnings)
-        draft.plan = await plan_of(session_of(request), found, draft.prune, "always", warnings.append)
-        draft.warnings = tuple(warnings)
+        await _add_plan(request, draft, found)
     return await _page(request, draft)
 
 
-def _deploy(request: web.Request, found: Stack, source: str, prune: bool, objects: bool = True) -> None:
-    """Start a deploy; the stack's page shows its progress."""
-    session: Session = session_of(request)
+async def _add_plan(request: web.Request, draft: Draft, found: Stack) -> Plan:
+    draft.plan, warnings = await actions.plan(session_of(request), found, Options(prune=draft.prune))
+    draft.warnings = (*found.warnings, *warnings)
+    return draft.plan
 
-    async def work(job: Job) -> None:
-        def say(text: str) -> None:
-            job.say(text)
-            request.app[CLUSTER].touch()
 
-        deployment = Deployment(session, found, quiet=True, source=source, say=say, warn=job.warn)
-        await deployment.run(prune, objects)
+class _JobReporter(Reporter):
+    """Writes the progress of a run to the stack's page."""
 
-    request.app[JOBS].start(f"stack {found.name}", work, request.app[CLUSTER].touch)
+    def __init__(self, job: Job, touch: Callable[[], None]) -> None:
+        super().__init__()
+        self._job, self._touch = job, touch
+
+    def say(self, text: str) -> None:
+        self._job.say(text)
+        self._touch()
+
+    def warn(self, text: str) -> None:
+        self._job.warn(text)
+        self._touch()
+
+
+def _start(request: web.Request, name: str, work: Callable[[Reporter], Awaitable[None]]) -> None:
+    """Run `work` in the background; the stack's page shows its progress."""
+    touch = request.app[CLUSTER].touch
+    request.app[JOBS].start(f"stack {name}", lambda job: work(_JobReporter(job, touch)), touch)
 
 
 @routes.post("/deploy")
 async def deploy(request: web.Request) -> web.StreamResponse:
-    """Deploy the planned changes."""
+    """Deploy the plan that the page has shown; if the plan is another one by now, show that instead."""
     draft, found = await _draft(request)
     if found is None:
         return await _page(request, draft)
-    _deploy(request, found, "dashboard", draft.prune)
+    session, shown = session_of(request), await field_of(request, "plan")
+    if shown and (await _add_plan(request, draft, found)).digest != shown:
+        draft.warnings = ("Nothing was deployed: the plan has changed since it was shown.", *draft.warnings)
+        return await _page(request, draft)
+    options = Options(prune=draft.prune, source="dashboard", plan_digest=shown)
+    _start(request, found.name, lambda reporter: actions.deploy(session, found, options, reporter))
     return await done(request, f"Stack {found.name} is being deployed", f"/stacks/{found.name}")
 
 
@@ -212,10 +224,9 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     name, number = request.match_info["name"], await field_of(request, "revision")
     if not number.isascii() or not number.isdigit():
         raise ClientError(f"invalid revision {number!r}: a number is needed")
-    there = await inventory(session_of(request), name)
-    chosen = find_revision(revisions_of(there), name, int(number))
-    found = stack_of(chosen, set(there.secrets), set(there.configs))
-    _deploy(request, found, f"rollback to {number}", True, objects=False)
+    session = session_of(request)
+    chosen = find_revision(await history(session, name), name, int(number))
+    _start(request, name, lambda reporter: actions.roll_back(session, name, chosen, reporter=reporter))
     return await done(request, f"Stack {name} goes back to revision {number}", f"/stacks/{name}")
 
 
@@ -226,11 +237,10 @@ async def remove(request: web.Request) -> web.StreamResponse:
     if await field_of(request, "name") != name:
         raise ClientError(f"nothing was removed: type {name} to remove it")
     session = session_of(request)
-    there = await inventory(session, name)
 
-    async def work(job: Job) -> None:
-        for failure in await remove_stack(session, there, job.say, False):
-            job.warn(failure)
+    async def work(reporter: Reporter) -> None:
+        for failure in await actions.remove(session, name, reporter=reporter) or ():
+            reporter.warn(failure)
 
-    request.app[JOBS].start(f"stack {name}", work, request.app[CLUSTER].touch)
+    _start(request, name, work)
     return await done(request, f"Stack {name} is being removed", "/stacks")

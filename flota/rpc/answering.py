@@ -40,6 +40,8 @@ _LARGEST = 4 << 20
 _LARGEST_OF = {"RaftTransport": LARGEST_TAKEN, "NodeCalls": LARGEST_TAKEN}
 # Seconds after which a stream that has neither answered nor failed is recorded as successful.
 _STREAM_RESULT_TIMEOUT = 1.0
+# These carry a whole stack, with its secrets and configs.
+_LARGE_CALLS = ("/flota.v1.Control/PlanStack", "/flota.v1.Control/ApplyStack")
 
 # Called when a call begins; returns a function that is called at its end with the error, or nothing.
 Audit = Callable[[Method, Caller, object], Callable[[str], None]]
@@ -117,7 +119,8 @@ def guarded(
             # It is forwarded unchanged.
             return request
         local = current_caller().kind == Kind.CALLER_LOCAL
-        most = MAX_MESSAGE_BYTES if local else _LARGEST_OF.get(method.service, _LARGEST)
+        remote = LARGEST_TAKEN if method.path in _LARGE_CALLS else _LARGEST_OF.get(method.service, _LARGEST)
+        most = MAX_MESSAGE_BYTES if local else remote
         if len(request) > most:
             raise ResourceExhausted(f"a request to {method.path} has {len(request)} bytes: {most} are allowed")
         try:

@@ -25,6 +25,8 @@ IDEMPOTENCY_KEY = "flota-repeat-key"
 # Seconds for which a lost create is retried: an election takes about one, a restarted process some.
 _PATIENCE = 5.0
 _PAUSE = 0.1
+# The calls about stacks create a run.
+_WITH_KEY = tuple(f"/flota.v1.Control/{call}" for call in ("Create", "ApplyStack", "RollbackStack", "RemoveStack"))
 _current: ContextVar[str] = ContextVar("repeat key", default="")
 
 
@@ -52,7 +54,7 @@ class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
         """Called by gRPC for each call."""
         method = client_call_details.method
         path = method.decode() if isinstance(method, bytes) else method
-        if not path.startswith("/flota.v1.Control/Create"):
+        if not path.startswith(_WITH_KEY):
             return await continuation(client_call_details, request)
         metadata = [*(client_call_details.metadata or ()), (IDEMPOTENCY_KEY, new_id())]
         details = client_call_details._replace(metadata=grpc.aio.Metadata(*metadata))

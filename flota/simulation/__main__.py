@@ -19,7 +19,8 @@ from flota.specs.errors import BadValue
 from flota.specs.syntax.units import NANO, parse_duration, parse_size
 from flota.stacks.compose.loading import load, project_folder, read_source
 from flota.stacks.errors import ComposeError
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.model import Stack
+from flota.stacks.translation.stack import translate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 

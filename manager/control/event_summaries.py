@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from flota.manager.store import Event, Store
-from flota.manager.store.schema import StoreObject
+from flota.manager.store.schema import StackObject, StoreObject
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
@@ -53,6 +54,8 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
         case ServiceHistory() | AuditPage():
             # The service's own event says it.
             return None
+        case Stack() | StoredRevision() | StackRun() | StackBatch():
+            return None
         case _:
             attributes = _named(event.object)
     if not action or attributes is None or (event.kind == StoreAction.KIND_REMOVE and isinstance(event.object, Task)):
@@ -70,7 +73,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
 
 def _named(thing: StoreObject) -> dict[str, str] | None:
     """Networks, secrets and configs."""
-    assert not isinstance(thing, Task | ServiceHistory | AuditPage)
+    assert not isinstance(thing, Task | ServiceHistory | AuditPage | StackObject)
     labels = thing.spec.annotations.labels
     if _RECORD in labels:
         return None

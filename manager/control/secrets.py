@@ -4,6 +4,7 @@ from typing import Any, TypeVar
 
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.redaction import shown_secret
+from flota.manager.controllers.stacks import history
 from flota.manager.operations.files import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
 from flota.manager.operations.lookup import find, matching
 from flota.rpc.errors import NotFound
@@ -33,7 +34,9 @@ class Secrets(ControlBase):
 
     async def ListConfigs(self, request: api.ListConfigsRequest, context: Any) -> api.ListConfigsResponse:
         """All configs that fulfil the filters."""
-        return api.ListConfigsResponse(configs=matching((await self._fresh()).configs, request.filters))
+        store = await self._fresh()
+        configs = [*store.configs, *history.listed_as_configs(store, request.filters.labels)]
+        return api.ListConfigsResponse(configs=matching(configs, request.filters))
 
     async def CreateSecret(self, request: api.CreateSecretRequest, context: Any) -> api.CreateSecretResponse:
         """A new secret. Raises InvalidArgument, AlreadyExists."""
@@ -59,7 +62,10 @@ class Secrets(ControlBase):
 
     async def RemoveConfig(self, request: api.RemoveConfigRequest, context: Any) -> api.RemoveConfigResponse:
         """Forget a config that no service uses. Raises NotFound, FailedPrecondition that names the users."""
-        await self._remove(CONFIG, request.config_id)
+        if self._store.stack_revisions.get(request.config_id) is not None:
+            await self._operate(lambda tx, op: history.remove_as_config(tx, op, request.config_id))
+        else:
+            await self._remove(CONFIG, request.config_id)
         return api.RemoveConfigResponse()
 
     async def _create(self, kind: Kind[M], request: Any) -> M:

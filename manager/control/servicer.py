@@ -10,6 +10,7 @@ from flota.manager.control.nodes import Nodes
 from flota.manager.control.revisions import Histories
 from flota.manager.control.secrets import Secrets
 from flota.manager.control.services import Services
+from flota.manager.control.stacks import Stacks
 from flota.manager.control.tasks import Tasks
 from flota.manager.control.watch import Watch
 
@@ -19,6 +20,7 @@ class Control(
     Networks,
     Secrets,
     Checking,
+    Stacks,
     Histories,
     Explaining,
     Tasks,

@@ -63,7 +63,7 @@ class Services(ControlBase):
         spec, id = spec_of("service", request), self._id_for(request)
         made = await self._operate(lambda tx, op: services.create_service(tx, op, spec, id))
         created = self._store.services.get(id) or made
-        return CreateServiceResponse(service=shown_service(created), warnings=self._warnings(created))
+        return CreateServiceResponse(service=shown_service(created), warnings=self.warnings(created))
 
     async def UpdateService(self, request: UpdateServiceRequest, context: Any) -> UpdateServiceResponse:
         """Another spec for a service, or back to the one before.
@@ -75,7 +75,7 @@ class Services(ControlBase):
         after = self._store.services.get(changed.id)
         if after is None:
             raise FailedPrecondition(f"service {request.service_id} was removed in the meantime")
-        warnings = self._warnings(after)
+        warnings = self.warnings(after)
         if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS and not request.rollback_to:
             warnings += rollback_warnings(self._store, changed)
         return UpdateServiceResponse(service=shown_service(after), warnings=warnings)
@@ -118,7 +118,7 @@ class Services(ControlBase):
                 looked_at = 0
         return answer
 
-    def _warnings(self, service: Service) -> list[str]:
+    def warnings(self, service: Service) -> list[str]:
         """Warnings for the user about a service that is stored."""
         return [
             *_warnings(service.spec),

@@ -27,8 +27,8 @@ _BATCH = 500
 _BATCH_BYTES = 1 << 20
 
 
-# The audit log is for admins only (manager/access/audit.py).
-_WATCHABLE = frozenset(KINDS) - {"audit_page"}
+# The audit log is for admins only (manager/access/audit.py). Stacks have calls of their own (stacks.py).
+_WATCHABLE = frozenset(KINDS) - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch"}
 
 
 class Selection:

@@ -80,6 +80,16 @@ class Operation:
         """Name the action that begins, for the audit log."""
         self._actions.append(Action(call, subject))
 
+    @contextmanager
+    def unrecorded_on_error(self) -> Iterator[None]:
+        """For an action whose failure the transaction survives: it is not recorded as done."""
+        before = len(self._actions)
+        try:
+            yield
+        except FlotaError:
+            del self._actions[before:]
+            raise
+
     async def pin_images(
         self,
         specs: Sequence[ServiceSpec],

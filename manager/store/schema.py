@@ -11,9 +11,11 @@ from typing import Any
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
 from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
 
-StoreObject = Node | Service | Task | Network | Cluster | Secret | Config | ServiceHistory | AuditPage
+StackObject = Stack | StoredRevision | StackRun | StackBatch
+StoreObject = Node | Service | Task | Network | Cluster | Secret | Config | ServiceHistory | AuditPage | StackObject
 Keys = Callable[[Any], Iterable[Hashable]]
 
 
@@ -144,6 +146,10 @@ KINDS: dict[str, Kind] = {
         Kind("config", Config, _spec_name),
         Kind("service_history", ServiceHistory),
         Kind("audit_page", AuditPage, since=3),
+        Kind("stack", Stack, lambda stack: stack.name, since=4),
+        Kind("stack_revision", StoredRevision, None, {"stack": lambda revision: (revision.stack,)}, since=4),
+        Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, since=4),
+        Kind("stack_batch", StackBatch, since=4),
     )
 }
 _WORDS: dict[type[Any], str] = {kind.message: kind.word for kind in KINDS.values()}

@@ -28,6 +28,7 @@ from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
+from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent
 
 R = TypeVar("R")
@@ -101,6 +102,10 @@ class Store:
         self.configs: Table[Config] = self._tables["config"]
         self.histories: Table[ServiceHistory] = self._tables["service_history"]
         self.audits: Table[AuditPage] = self._tables["audit_page"]
+        self.stacks: Table[Stack] = self._tables["stack"]
+        self.stack_revisions: Table[StoredRevision] = self._tables["stack_revision"]
+        self.stack_runs: Table[StackRun] = self._tables["stack_run"]
+        self.stack_batches: Table[StackBatch] = self._tables["stack_batch"]
 
     @property
     def cluster(self) -> Cluster | None:

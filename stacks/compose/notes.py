@@ -12,6 +12,10 @@ from contextvars import ContextVar
 from flota.stacks.compose.tree import Place, Spot
 from flota.stacks.errors import ComposeError
 
+# Unicode spaces in text copied from web pages, which YAML and shells do not treat as spaces.
+NO_BREAK = "\xa0"
+WEB_SPACE = "a no-break space stands on this line, as in text from a web page: type the spaces anew"
+
 _collected: ContextVar[dict[str, None] | None] = ContextVar("notes", default=None)
 # Opening and closing quotation marks that word processors and web pages make of " and '.
 _OPENING, _CLOSING = "“„‟”‘‚‛’«", "”“‟’‘‛»"

@@ -14,7 +14,7 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-from flota.stacks.compose.notes import note_quotes
+from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note_quotes
 from flota.stacks.compose.scanning import TabScanner
 from flota.stacks.compose.tree import Items, Map, Place, WrittenFloat, WrittenInt
 from flota.stacks.errors import ComposeError
@@ -23,10 +23,6 @@ MAX_CHARACTERS = 4 << 20
 # Values after all aliases are resolved.
 MAX_VALUES = 200_000
 MAX_DEPTH = 60
-
-# Unicode spaces in text copied from web pages, which YAML and shells do not treat as spaces.
-NO_BREAK = "\xa0"
-WEB_SPACE = "a no-break space stands on this line, as in text from a web page: type the spaces anew"
 
 _TAG = "tag:yaml.org,2002:"
 _KNOWN_TAGS = frozenset(

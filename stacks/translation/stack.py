@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 
 from flota.specs.errors import within
 from flota.specs.rules.container import check_files
@@ -15,7 +14,8 @@ from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.errors import ComposeError
 from flota.stacks.extension import EXTENSION, set_extension
 from flota.stacks.fields import fill
-from flota.stacks.translation.builds import Build, take_builds
+from flota.stacks.model import Stack
+from flota.stacks.translation.builds import take_builds
 from flota.stacks.translation.containers import Containers, platform_of
 from flota.stacks.translation.ignored import ignored_keys
 from flota.stacks.translation.names import IMAGE, labels, object_name, scoped
@@ -23,27 +23,8 @@ from flota.stacks.translation.objects import config_spec, network_spec, secret_s
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
 from flota.stacks.translation.refusals import SERVICE, refusing
 from flota.stacks.translation.scheduling import set_deploy
-from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPolicy
-
-
-@dataclass
-class Stack:
-    """The desired objects of a stack.
-
-    Services are in the order of their deployment; all names are those in the cluster.
-    """
-
-    name: str
-    services: list[ServiceSpec] = field(default_factory=list)
-    networks: list[NetworkSpec] = field(default_factory=list)
-    secrets: list[SecretSpec] = field(default_factory=list)
-    configs: list[ConfigSpec] = field(default_factory=list)
-    # Objects that must exist already: (network, secret or config; name).
-    external: list[tuple[str, str]] = field(default_factory=list)
-    # The images to build first, if images are built.
-    builds: list[Build] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
 
 
 def translate(project: Project, name: str, *, building: bool = False) -> Stack:

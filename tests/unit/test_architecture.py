@@ -25,7 +25,7 @@ MAY_IMPORT = {
     "flota.overlay": {"flota.rpc", "flota.v1"},
     "flota.door": {"flota.rpc", "flota.v1"},
     "flota.worker": {"flota.door", "flota.overlay", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
-    "flota.manager": {"flota.specs", "flota.rpc", "flota.v1"},
+    "flota.manager": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.node": {"flota.door", "flota.manager", "flota.worker", "flota.overlay", "flota.rpc", "flota.v1"},
     "flota.lab": {"flota.worker", "flota.rpc", "flota.v1"},
     "flota.simulation": {"flota.manager", "flota.stacks", "flota.specs", "flota.v1"},
@@ -43,8 +43,6 @@ MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "pr
 
 # Commands that run another front end.
 ALSO = {"flota/cli/commands/migrate.py": {"flota.gateway"}, "flota/cli/commands/dashboard.py": {"flota.dashboard"}}
-# Until stacks are deployed through flota.client.
-PENDING = {"flota/dashboard/stacks.py", "flota/cli/stack/removing.py"}
 
 
 @functools.cache
@@ -89,7 +87,7 @@ def test_imports_point_down(room: str) -> None:
         for file in sorted((ROOT / FOLDERS[room]).rglob("*.py"))
         for module in sorted(imports_of(file))
         if room_of(module) not in MAY_IMPORT[room] | {room} | ALSO.get(str(file.relative_to(ROOT)), set())
-        and str(file.relative_to(ROOT)) not in MOVED | PENDING
+        and str(file.relative_to(ROOT)) not in MOVED
     ]
     assert wrong == []
 
@@ -104,7 +102,6 @@ def test_no_modules_import_each_other() -> None:
     graph = {
         module: {name if name in files else name.rpartition(".")[0] for name in imports_of(file)} - {module}
         for module, file in files.items()
-        if str(file.relative_to(ROOT)) not in PENDING
     }
     graphlib.TopologicalSorter(graph).prepare()
 

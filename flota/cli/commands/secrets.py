@@ -126,12 +126,16 @@ def _ls(kind: Kind) -> click.Command:
 
 async def _configs(session: Session, wanted: Filters) -> Sequence[Config]:
     """All configs, without the records of stacks unless a filter asks for them."""
-    from flota.v1.control_pb2 import ListConfigsRequest
+    from flota.v1.control_pb2 import ListConfigsRequest, ListFilters
     from flota.v1.stack_records import RECORD, is_record
 
-    configs = (await session.control.ListConfigs(ListConfigsRequest())).configs
-    records = any(label.startswith(RECORD) for label in wanted.get("label"))
-    return [each for each in configs if records or not is_record(each)]
+    stored = (await session.control.ListConfigs(ListConfigsRequest())).configs
+    configs = [each for each in stored if not is_record(each)]
+    if any(label.startswith(RECORD) for label in wanted.get("label")):
+        # Revisions are listed only when a filter asks for them.
+        request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
+        configs += (await session.control.ListConfigs(request)).configs
+    return configs
 
 
 def _inspect(kind: Kind) -> click.Command:

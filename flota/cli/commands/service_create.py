@@ -47,7 +47,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     answer = await session.control.CreateService(CreateServiceRequest(spec=spec))
     warnings += answer.warnings
     if spec.routes:
-        from flota.cli.service import hosts
+        from flota.client import hosts
 
         warnings += await hosts.host_warnings(session, spec.routes, (), hosts.look_up)
     options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["standstill"])

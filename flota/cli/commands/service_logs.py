@@ -19,8 +19,8 @@ from flota.client import lookup
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def _options(function: F) -> F:
-    """Options shared by `service logs` and `task logs`."""
+def log_options(function: F) -> F:
+    """Options shared by the commands that show logs."""
     for option in reversed(
         [
             click.option("-f", "--follow", is_flag=True, help="Follow the output."),
@@ -56,7 +56,7 @@ def _options(function: F) -> F:
         "flota service logs --since 1h --until 10m --raw 3k1q8w2v0c9d",
     ],
 )
-@_options
+@log_options
 @click.option("--access", is_flag=True, help="Show the requests through the service's routes, on all nodes.")
 @click.argument("service", metavar="SERVICE|TASK", shell_complete=completion.services)
 @talks
@@ -66,13 +66,13 @@ async def logs(session: Session, /, service: str, access: bool, **flags: Any) ->
 
     if access:
         found_service = await lookup.service(session, service)
-        await _show(session, service_ids=[found_service.id], largest=0, access=True, **flags)
+        await show_logs(session, service_ids=[found_service.id], largest=0, access=True, **flags)
         return
     found = await lookup.task_or_service(session, service)
     if isinstance(found, Task):
-        await _show(session, task_ids=[found.id], largest=found.slot, **flags)
+        await show_logs(session, task_ids=[found.id], largest=found.slot, **flags)
     else:
-        await _show(session, service_ids=[found.id], largest=found.spec.replicated.replicas, **flags)
+        await show_logs(session, service_ids=[found.id], largest=found.spec.replicated.replicas, **flags)
 
 
 @click.command(
@@ -80,16 +80,16 @@ async def logs(session: Session, /, service: str, access: bool, **flags: Any) ->
     cls=Command,
     examples=["flota task logs web.1", "flota task logs -f --tail 10 web.1 web.2", "flota task logs 3k1q8w2v0c9d"],
 )
-@_options
+@log_options
 @click.argument("tasks", nargs=-1, required=True, metavar="TASK...", shell_complete=completion.tasks)
 @talks
 async def task_logs(session: Session, /, tasks: tuple[str, ...], **flags: Any) -> None:
     """Show the logs of tasks, in order of time. Name a task by its id, its name, or SERVICE.SLOT."""
     found = [await lookup.task_in_slot(session, task) for task in tasks]
-    await _show(session, task_ids=[task.id for task in found], largest=max(task.slot for task in found), **flags)
+    await show_logs(session, task_ids=[task.id for task in found], largest=max(task.slot for task in found), **flags)
 
 
-async def _show(
+async def show_logs(
     session: Session,
     *,
     follow: bool,
@@ -106,8 +106,9 @@ async def _show(
     access: bool = False,
     service_ids: Sequence[str] = (),
     task_ids: Sequence[str] = (),
+    stack: str = "",
 ) -> None:
-    """`largest`: the largest number of a slot."""
+    """`largest`: the largest number of a slot. `stack`: its later services are followed, too."""
     from flota.cli.logs import Style, Writer, parse_since
     from flota.cli.service.scalars import read_flag
     from flota.client.logs import follow as follow_logs
@@ -134,5 +135,10 @@ async def _show(
         slot_width=len(str(largest)),
         access=access,
     )
+    if stack and follow:
+        from flota.client.stacks.logs import follow_stack
+
+        await follow_stack(session, stack, service_ids, options, lambda: Writer(session, style))
+        return
     selector = LogSelector(service_ids=service_ids, task_ids=task_ids)
     await follow_logs(session, selector, options, Writer(session, style))

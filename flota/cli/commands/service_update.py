@@ -64,7 +64,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     if flags["image"] and not flags["no_resolve_image"]:
         warnings += await pin(session, spec)
     if flags["route_add"]:
-        from flota.cli.service import hosts
+        from flota.client import hosts
 
         warnings += await hosts.host_warnings(session, spec.routes, found.spec.routes, hosts.look_up)
     request = UpdateServiceRequest(service_id=found.id, version=found.meta.version, spec=spec)

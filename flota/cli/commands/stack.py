@@ -11,6 +11,7 @@ _LAZY = {
     "ls": Lazy("flota.cli.commands.stack_ls", "ls", "List stacks"),
     "services": Lazy("flota.cli.commands.stack_ls", "services", "List the services of a stack"),
     "ps": Lazy("flota.cli.commands.stack_ps", "ps", "List the tasks of a stack"),
+    "logs": Lazy("flota.cli.commands.stack_logs", "logs", "Show the logs of all services of a stack"),
     "rm": Lazy("flota.cli.commands.stack_rm", "rm", "Remove stacks"),
     "diff": Lazy("flota.cli.commands.stack_diff", "diff", "Show what a deploy would change"),
     "history": Lazy("flota.cli.commands.stack_history", "history", "List what was deployed, revision by revision"),

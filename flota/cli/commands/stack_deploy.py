@@ -59,17 +59,20 @@ async def deploy(
 
     You can omit STACK when a file has a top-level name:.
     """
-    from flota.cli.stack.deploying import Deployment
+    from flota.cli.stack.reporting import printing
+    from flota.client.stacks import actions
+    from flota.client.stacks.reporting import Options
 
     stack = load_stack(files, env_files, profiles, name, building=building)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
     if plan and building:
         raise BadFlag("--plan changes nothing, and --build does: leave one of them out")
+    options = Options(prune, resolve_image, with_registry_auth, detach, standstill, source=", ".join(files))
     if plan:
         from flota.cli.stack.planning import show_plan
 
-        await show_plan(session, stack, prune, resolve_image, form)
+        show_plan(*await actions.plan(session, stack, options), form)
         return
     if form is not None:
         raise BadFlag("--format goes with --plan")
@@ -77,14 +80,5 @@ async def deploy(
         from flota.cli.building import build_all
 
         await build_all(session, stack.builds, quiet=quiet)
-    deployment = Deployment(
-        session,
-        stack,
-        with_registry_auth=with_registry_auth,
-        resolve_image=resolve_image,
-        detach=detach,
-        standstill=standstill,
-        quiet=quiet,
-        source=", ".join(files),
-    )
-    await deployment.run(prune)
+    with printing(stack.name, quiet) as printer:
+        await actions.deploy(session, stack, options, printer)

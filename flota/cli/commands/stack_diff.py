@@ -37,8 +37,10 @@ async def diff(
     The exit status is 0 without changes, 2 with changes, 1 when the command fails.
     """
     from flota.cli.stack.planning import show_plan
+    from flota.client.stacks.actions import plan
+    from flota.client.stacks.reporting import Options
 
     stack = load_stack(files, env_files, profiles, name)
     for warning in stack.warnings:
         click.echo(f"Warning: {warning}", err=True)
-    await show_plan(session, stack, prune, "always", form)
+    show_plan(*await plan(session, stack, Options(prune=prune)), form)

@@ -18,7 +18,7 @@ async def export(session: Session, name: str) -> None:
 
     It has the names of secrets, not their contents. Deploying it again under the same name changes nothing.
     """
-    from flota.cli.stack.inventory import inventory
+    from flota.client.stacks.inventory import inventory
     from flota.stacks.compose.writing import to_yaml
     from flota.stacks.translation import exporting
     from flota.v1.control_pb2 import ListNetworksRequest

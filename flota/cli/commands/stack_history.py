@@ -13,8 +13,7 @@ from flota.cli.options import detach_option, format_option, no_trunc_option, qui
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
-    from flota.cli.stack.history import Kept
-    from flota.stacks.translation.stack import Stack
+    from flota.client.stacks.inventory import Revision
 
 _LONGEST = 60
 
@@ -38,15 +37,13 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
     Every deploy that changed something adds a revision; the newest 10 are kept.
     """
     from flota.cli.output.tables import Column, print_rows
-    from flota.cli.stack.history import revisions_of
-    from flota.cli.stack.inventory import inventory
+    from flota.client.stacks import inventory
 
-    there = await inventory(session, name)
-    revisions = revisions_of(there)
+    revisions = await inventory.history(session, name)
     if not revisions:
         raise CommandFailed(
             f"stack {name} has no history: it was not deployed with this version of flota"
-            if there
+            if await inventory.inventory(session, name)
             else f"nothing found in stack: {name}"
         )
     columns = (
@@ -61,7 +58,7 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
     print_rows(columns, rows, form, quiet, {"Services": "SERVICES"}, key="Revision")
 
 
-def _row(kept: Kept, no_trunc: bool) -> dict[str, Any]:
+def _row(kept: Revision, no_trunc: bool) -> dict[str, Any]:
     from flota.client.human import since
 
     revision = kept.revision
@@ -116,47 +113,23 @@ async def rollback(
     is a new revision, so it can be rolled back, too. Volumes and their data are not changed.
     """
     from flota.cli.failures import BadFlag
-    from flota.cli.stack.deploying import Deployment
-    from flota.cli.stack.history import find, revisions_of
-    from flota.cli.stack.inventory import inventory
+    from flota.cli.stack.reporting import printing
+    from flota.client.stacks import actions, inventory
+    from flota.client.stacks.reporting import Options
 
-    there = await inventory(session, name)
-    revisions = revisions_of(there)
+    revisions = await inventory.history(session, name)
     if not revisions:
         raise CommandFailed(f"stack {name} has no history (flota stack history {name})")
     if to is None and len(revisions) < 2:
         raise CommandFailed(f"stack {name} has no revision before {revisions[0].revision.revision}")
-    chosen = revisions[1] if to is None else find(revisions, name, to)
-    stack = stack_of(chosen, set(there.secrets), set(there.configs))
+    chosen = revisions[1].revision if to is None else inventory.find_revision(revisions, name, to)
     if plan:
         from flota.cli.stack.planning import show_plan
 
-        await show_plan(session, stack, True, "always", form, objects=False)
+        show_plan(*await actions.plan_rollback(session, name, chosen), form)
         return
     if form is not None:
         raise BadFlag("--format goes with --plan")
-    deployment = Deployment(
-        session,
-        stack,
-        with_registry_auth=with_registry_auth,
-        detach=detach,
-        standstill=standstill,
-        quiet=quiet,
-        source=f"rollback to {chosen.revision.revision}",
-    )
-    await deployment.run(prune=True, prune_objects=False)
-
-
-def stack_of(kept: Kept, secrets: set[str], configs: set[str]) -> Stack:
-    """A revision as a stack to deploy. Raises CommandFailed when it needs an object that was removed."""
-    from flota.stacks.records import referenced
-    from flota.stacks.translation.stack import Stack
-
-    revision = kept.revision
-    needed = referenced([revision])
-    stack = Stack(revision.stack, services=list(revision.services), networks=list(revision.networks))
-    for kind, names, known in (("secret", needed[0], secrets), ("config", needed[1], configs)):
-        for name in sorted(names - known):
-            # Not part of this stack: an external one, or one that was removed.
-            stack.external.append((kind, name))
-    return stack
+    options = Options(with_registry_auth=with_registry_auth, detach=detach, stall_timeout=standstill)
+    with printing(name, quiet) as printer:
+        await actions.roll_back(session, name, chosen, options, printer)

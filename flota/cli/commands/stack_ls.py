@@ -22,8 +22,8 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 async def ls(session: Session, form: str | None) -> None:
     """List the stacks that have services."""
     from flota.cli.output.tables import Column, print_rows
-    from flota.cli.stack.inventory import of_stack
     from flota.client.human import natural
+    from flota.client.stacks.inventory import of_stack
     from flota.stacks.translation.names import NAMESPACE
     from flota.v1.control_pb2 import ListServicesRequest
 
@@ -53,7 +53,7 @@ async def services(
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("mode", _MODES)
     from flota.cli.output.services import print_services
-    from flota.cli.stack.inventory import services_of
+    from flota.client.stacks.inventory import services_of
     from flota.client.summaries import mode_words
     from flota.v1.control_pb2 import ListServiceStatusesRequest
 

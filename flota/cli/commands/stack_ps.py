@@ -43,7 +43,7 @@ async def ps(
     wanted = Filters(filters, _FILTERS)
     check_states(wanted)
     from flota.cli.output.tasks import hostnames, print_tasks
-    from flota.cli.stack.inventory import services_of, tasks_of
+    from flota.client.stacks.inventory import services_of, tasks_of
     from flota.v1.control_pb2 import ListNodesRequest
 
     services = await services_of(session, name)

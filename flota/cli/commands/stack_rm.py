@@ -21,15 +21,14 @@ from flota.cli.session import Session, talks
 @talks
 async def rm(session: Session, names: tuple[str, ...], detach: bool) -> None:
     """Remove stacks: their services, networks, secrets and configs. Volumes stay."""
-    from flota.cli.stack.deploy_lock import deploy_lock
-    from flota.cli.stack.inventory import inventory
-    from flota.cli.stack.removing import remove_stack
+    from flota.cli.stack.reporting import printing
+    from flota.client.stacks.actions import remove
 
     failures: list[str] = []
     for name in names:
-        if not await inventory(session, name):
-            click.echo(f"Nothing found in stack: {name}", err=True)
-            continue
-        async with deploy_lock(session, name, click.echo):
-            failures += await remove_stack(session, await inventory(session, name), click.echo, detach)
+        with printing(name) as printer:
+            left = await remove(session, name, detach, printer)
+            if left is None:
+                click.echo(f"Nothing found in stack: {name}", err=True)
+            failures += left or []
     fail_with(f"failed to remove {failure}" for failure in failures)

@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable
-from dataclasses import replace
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import click
 
 from flota.cli.colours import wanted
 from flota.cli.output.objects import print_data
-from flota.cli.stack.checking import refusal
-from flota.cli.stack.fingerprint import same_secret
-from flota.cli.stack.inventory import inventory, tasks_of
-from flota.client.image_pins import pin_all
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
     from flota.stacks.plan import Action, Change, Plan, Step
-    from flota.stacks.translation.stack import Stack
 
 CHANGES = 2
 _SIGNS = {"create": "+", "change": "~", "remove": "-", "refuse": "!", "keep": "·"}
@@ -28,18 +20,10 @@ _COLOURS = {"create": "green", "change": "yellow", "remove": "red", "refuse": "r
 _LONGEST = 200
 
 
-async def show_plan(
-    session: Session, stack: Stack, prune: bool, resolve_image: str, form: str | None, objects: bool = True
-) -> None:
-    """Print what deploying `stack` would change. Raises click's Exit with status 2 if there are changes.
-
-    With `prune`, but without `objects`, only services are removed.
-    """
-    made = await plan_of(session, stack, prune, resolve_image)
-    if not objects:
-        made = replace(
-            made, steps=tuple(each for each in made.steps if each.action != "remove" or each.kind == "service")
-        )
+def show_plan(made: Plan, warnings: Iterable[str], form: str | None) -> None:
+    """Print a plan. Raises click's Exit with status 2 if it has changes."""
+    for warning in warnings:
+        click.echo(f"Warning: {warning}", err=True)
     if form is not None:
         print_data(as_data(made), form)
     else:
@@ -48,52 +32,6 @@ async def show_plan(
             click.echo(line, color=colour)
     if made.changes:
         raise click.exceptions.Exit(CHANGES)
-
-
-def warn(text: str) -> None:
-    """Print a warning."""
-    click.echo(f"Warning: {text}", err=True)
-
-
-async def plan_of(
-    session: Session, stack: Stack, prune: bool, resolve_image: str, warn: Callable[[str], None] = warn
-) -> Plan:
-    """The plan, computed from the cluster's current objects."""
-    from flota.stacks.plan import StackState, plan
-    from flota.v1.control_pb2 import ListNetworksRequest
-    from flota.v1.task_states import is_wanted
-
-    there = await inventory(session, stack.name)
-    tasks = await tasks_of(session, [service.id for service in there.services.values()])
-    wanted_of = Counter(task.service_id for task in tasks if is_wanted(task))
-    for warning in await pin_all(session, stack.services, there.services, resolve_image):
-        warn(warning)
-    networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
-    everything = StackState(
-        there.services,
-        there.networks,
-        there.secrets,
-        there.configs,
-        {network.id: network for network in networks},
-        {name: wanted_of[service.id] for name, service in there.services.items()},
-    )
-    made = await asyncio.to_thread(
-        plan, stack, everything, prune=prune, resolve_image=resolve_image, same_secret=same_secret
-    )
-    refused = await refusal(session, stack, there, prune, resolve_image)
-    return with_refusal(made, refused) if refused else made
-
-
-def with_refusal(plan: Plan, refused: str) -> Plan:
-    """The plan with the managers' refusal: `KIND NAME: why`."""
-    from flota.stacks.plan import Step
-
-    thing, _, why = refused.partition(": ")
-    kind, _, name = thing.partition(" ")
-    if any((step.kind, step.name, step.action) == (kind, name, "refuse") for step in plan.steps):
-        return plan
-    others = tuple(step for step in plan.steps if (step.kind, step.name) != (kind, name))
-    return replace(plan, steps=(*others, Step(kind, name, "refuse", note=why)))
 
 
 def lines(plan: Plan) -> Iterable[str]:

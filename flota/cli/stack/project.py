@@ -13,7 +13,7 @@ from flota.cli.failures import BadFlag, CommandFailed
 
 if TYPE_CHECKING:
     from flota.stacks.compose.loading import Project, Source
-    from flota.stacks.translation.stack import Stack
+    from flota.stacks.model import Stack
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -14,6 +14,7 @@ from flota.v1.control_pb2 import (
     GetConfigRequest,
     GetSecretRequest,
     ListConfigsRequest,
+    ListFilters,
     ListSecretsRequest,
     RemoveConfigRequest,
     RemoveSecretRequest,
@@ -69,9 +70,14 @@ async def configs(call: Call) -> web.StreamResponse:
     """All configs that fulfil the filters. Stack records only if a filter names them or their stack."""
     wanted = call.filters(selection.FILES)
     records = any(label.startswith((RECORD, _STACK)) for label in wanted.get("label"))
-    there = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
+    stored = (await call.backend.control.ListConfigs(ListConfigsRequest())).configs
+    there = [each for each in stored if not is_record(each)]
+    if records:
+        # Revisions are listed only when a filter asks for them.
+        request = ListConfigsRequest(filters=ListFilters(labels={RECORD: ""}))
+        there += (await call.backend.control.ListConfigs(request)).configs
     found = selection.select(selection.FILES, wanted, there, Config())
-    return answer([responses.config(each) for each in found if records or not is_record(each)])
+    return answer([responses.config(each) for each in found])
 
 
 async def config(call: Call) -> web.StreamResponse:

@@ -17,6 +17,7 @@ _VIEWER = """
 Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetService Control/ListServices
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
+Control/GetStack Control/PlanStack Control/WatchStackRun
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
@@ -26,6 +27,7 @@ Control/CreateService Control/UpdateService Control/RemoveService Control/CheckC
 Control/PauseUpdate Control/ResumeUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
+Control/ApplyStack Control/RollbackStack Control/RemoveStack
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
 """

@@ -5,6 +5,7 @@ import warnings
 
 from flota.v1 import control_pb2 as flota_dot_v1_dot_control__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
+from flota.v1 import stack_pb2 as flota_dot_v1_dot_stack__pb2
 from flota.v1 import store_pb2 as flota_dot_v1_dot_store__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -200,6 +201,36 @@ class ControlStub:
                 '/flota.v1.Control/RemoveConfig',
                 request_serializer=flota_dot_v1_dot_control__pb2.RemoveConfigRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.RemoveConfigResponse.FromString,
+                _registered_method=True)
+        self.GetStack = channel.unary_unary(
+                '/flota.v1.Control/GetStack',
+                request_serializer=flota_dot_v1_dot_stack__pb2.GetStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.GetStackResponse.FromString,
+                _registered_method=True)
+        self.PlanStack = channel.unary_unary(
+                '/flota.v1.Control/PlanStack',
+                request_serializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+                _registered_method=True)
+        self.ApplyStack = channel.unary_unary(
+                '/flota.v1.Control/ApplyStack',
+                request_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.ApplyStackResponse.FromString,
+                _registered_method=True)
+        self.RollbackStack = channel.unary_unary(
+                '/flota.v1.Control/RollbackStack',
+                request_serializer=flota_dot_v1_dot_stack__pb2.RollbackStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.RollbackStackResponse.FromString,
+                _registered_method=True)
+        self.RemoveStack = channel.unary_unary(
+                '/flota.v1.Control/RemoveStack',
+                request_serializer=flota_dot_v1_dot_stack__pb2.RemoveStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.RemoveStackResponse.FromString,
+                _registered_method=True)
+        self.WatchStackRun = channel.unary_stream(
+                '/flota.v1.Control/WatchStackRun',
+                request_serializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_stack__pb2.StackRun.FromString,
                 _registered_method=True)
         self.GetCluster = channel.unary_unary(
                 '/flota.v1.Control/GetCluster',
@@ -442,6 +473,43 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetStack(self, request, context):
+        """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PlanStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ApplyStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RollbackStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WatchStackRun(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetCluster(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -653,6 +721,36 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveConfig,
                     request_deserializer=flota_dot_v1_dot_control__pb2.RemoveConfigRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.RemoveConfigResponse.SerializeToString,
+            ),
+            'GetStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.GetStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.GetStackResponse.SerializeToString,
+            ),
+            'PlanStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.PlanStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.PlanStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.PlanStackResponse.SerializeToString,
+            ),
+            'ApplyStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.ApplyStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.ApplyStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.ApplyStackResponse.SerializeToString,
+            ),
+            'RollbackStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.RollbackStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.RollbackStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.RollbackStackResponse.SerializeToString,
+            ),
+            'RemoveStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveStack,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.RemoveStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.RemoveStackResponse.SerializeToString,
+            ),
+            'WatchStackRun': grpc.unary_stream_rpc_method_handler(
+                    servicer.WatchStackRun,
+                    request_deserializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_stack__pb2.StackRun.SerializeToString,
             ),
             'GetCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCluster,
@@ -1581,6 +1679,168 @@ class Control:
             '/flota.v1.Control/RemoveConfig',
             flota_dot_v1_dot_control__pb2.RemoveConfigRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.RemoveConfigResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/GetStack',
+            flota_dot_v1_dot_stack__pb2.GetStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.GetStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PlanStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PlanStack',
+            flota_dot_v1_dot_stack__pb2.PlanStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.PlanStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ApplyStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ApplyStack',
+            flota_dot_v1_dot_stack__pb2.ApplyStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.ApplyStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RollbackStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/RollbackStack',
+            flota_dot_v1_dot_stack__pb2.RollbackStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.RollbackStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/RemoveStack',
+            flota_dot_v1_dot_stack__pb2.RemoveStackRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.RemoveStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchStackRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.Control/WatchStackRun',
+            flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
+            flota_dot_v1_dot_stack__pb2.StackRun.FromString,
             options,
             channel_credentials,
             insecure,

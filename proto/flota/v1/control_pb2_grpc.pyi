@@ -6,6 +6,7 @@ What people and tools ask of the cluster. Every update names the version it rest
 from collections import abc as _abc
 from flota.v1 import control_pb2 as _control_pb2
 from flota.v1 import local_pb2 as _local_pb2
+from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import store_pb2 as _store_pb2
 from grpc import aio as _aio
 import abc as _abc_1
@@ -69,6 +70,13 @@ class ControlStub:
     CreateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.CreateConfigRequest, _control_pb2.CreateConfigResponse]
     UpdateConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]
     RemoveConfig: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveConfigRequest, _control_pb2.RemoveConfigResponse]
+    GetStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]
+    """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
+    PlanStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]
+    ApplyStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]
+    RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
+    RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
+    WatchStackRun: _grpc.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]
     GetCluster: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetClusterRequest, _control_pb2.GetClusterResponse]
     UpdateCluster: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateClusterRequest, _control_pb2.UpdateClusterResponse]
     GetJoinTokens: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetJoinTokensRequest, _control_pb2.GetJoinTokensResponse]
@@ -118,6 +126,13 @@ class ControlAsyncStub(ControlStub):
     CreateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.CreateConfigRequest, _control_pb2.CreateConfigResponse]  # type: ignore[assignment]
     UpdateConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateConfigRequest, _control_pb2.UpdateConfigResponse]  # type: ignore[assignment]
     RemoveConfig: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveConfigRequest, _control_pb2.RemoveConfigResponse]  # type: ignore[assignment]
+    GetStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.GetStackRequest, _stack_pb2.GetStackResponse]  # type: ignore[assignment]
+    """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
+    PlanStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.PlanStackRequest, _stack_pb2.PlanStackResponse]  # type: ignore[assignment]
+    ApplyStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.ApplyStackRequest, _stack_pb2.ApplyStackResponse]  # type: ignore[assignment]
+    RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
+    RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
+    WatchStackRun: _aio.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]  # type: ignore[assignment]
     GetCluster: _aio.UnaryUnaryMultiCallable[_control_pb2.GetClusterRequest, _control_pb2.GetClusterResponse]  # type: ignore[assignment]
     UpdateCluster: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateClusterRequest, _control_pb2.UpdateClusterResponse]  # type: ignore[assignment]
     GetJoinTokens: _aio.UnaryUnaryMultiCallable[_control_pb2.GetJoinTokensRequest, _control_pb2.GetJoinTokensResponse]  # type: ignore[assignment]
@@ -362,6 +377,49 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveConfigRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveConfigResponse, _abc.Awaitable[_control_pb2.RemoveConfigResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetStack(
+        self,
+        request: _stack_pb2.GetStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.GetStackResponse, _abc.Awaitable[_stack_pb2.GetStackResponse]]:
+        """Stacks (stack.proto), from feature level 4. A run is accepted whole or not at all, and the leader executes it."""
+
+    @_abc_1.abstractmethod
+    def PlanStack(
+        self,
+        request: _stack_pb2.PlanStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.PlanStackResponse, _abc.Awaitable[_stack_pb2.PlanStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ApplyStack(
+        self,
+        request: _stack_pb2.ApplyStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.ApplyStackResponse, _abc.Awaitable[_stack_pb2.ApplyStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RollbackStack(
+        self,
+        request: _stack_pb2.RollbackStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.RollbackStackResponse, _abc.Awaitable[_stack_pb2.RollbackStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveStack(
+        self,
+        request: _stack_pb2.RemoveStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_stack_pb2.RemoveStackResponse, _abc.Awaitable[_stack_pb2.RemoveStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def WatchStackRun(
+        self,
+        request: _stack_pb2.WatchStackRunRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_stack_pb2.StackRun], _abc.AsyncIterator[_stack_pb2.StackRun]]: ...
 
     @_abc_1.abstractmethod
     def GetCluster(

@@ -9,6 +9,8 @@
 |   | images without a registry that services call by their ids; networks in the nodes' LAN (macvlan, ipvlan);
 |   | further subnets of networks that are full |
 | 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm |
+| 4 | deadlines of updates; updates that a user paused; tasks on standby |
+| 4 | stacks, their revisions and runs |
 """
 
 LEVEL = 4

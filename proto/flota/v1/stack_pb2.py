@@ -22,17 +22,82 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from flota.v1 import specs_pb2 as flota_dot_v1_dot_specs__pb2
+from flota.v1 import types_pb2 as flota_dot_v1_dot_types__pb2
+from flota.v1 import users_pb2 as flota_dot_v1_dot_users__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/stack.proto\x12\x08\x66lota.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x14\x66lota/v1/specs.proto\"\xe9\x01\n\rStackRevision\x12\r\n\x05stack\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12/\n\x0b\x64\x65ployed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x64\x65ployed_by\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\x12\'\n\x08services\x18\x07 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x08 \x03(\x0b\x32\x15.flota.v1.NetworkSpecb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/stack.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x14\x66lota/v1/specs.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\"\x83\x02\n\tStackSpec\x12\'\n\x08services\x18\x01 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x02 \x03(\x0b\x32\x15.flota.v1.NetworkSpec\x12%\n\x07secrets\x18\x03 \x03(\x0b\x32\x14.flota.v1.SecretSpec\x12%\n\x07\x63onfigs\x18\x04 \x03(\x0b\x32\x14.flota.v1.ConfigSpec\x12.\n\x08\x65xternal\x18\x05 \x03(\x0b\x32\x1c.flota.v1.StackSpec.External\x1a&\n\x08\x45xternal\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"O\n\x05Stack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0e\n\x06run_id\x18\x04 \x01(\t\"\xe9\x01\n\rStackRevision\x12\r\n\x05stack\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12/\n\x0b\x64\x65ployed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x64\x65ployed_by\x18\x04 \x01(\t\x12\x0e\n\x06source\x18\x05 \x01(\t\x12\x0f\n\x07summary\x18\x06 \x01(\t\x12\'\n\x08services\x18\x07 \x03(\x0b\x32\x15.flota.v1.ServiceSpec\x12\'\n\x08networks\x18\x08 \x03(\x0b\x32\x15.flota.v1.NetworkSpec\"{\n\x0eStoredRevision\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\r\n\x05stack\x18\x03 \x01(\t\x12\x0e\n\x06number\x18\x04 \x01(\x04\x12\x0f\n\x07outcome\x18\x05 \x01(\t\x12\x0f\n\x07\x63ontent\x18\x06 \x01(\x0c\"\xae\x02\n\tStackPlan\x12\'\n\x05steps\x18\x01 \x03(\x0b\x32\x18.flota.v1.StackPlan.Step\x12\x10\n\x08warnings\x18\x02 \x03(\t\x1aM\n\nDifference\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x10\n\x03old\x18\x02 \x01(\tH\x00\x88\x01\x01\x12\x10\n\x03new\x18\x03 \x01(\tH\x01\x88\x01\x01\x42\x06\n\x04_oldB\x06\n\x04_new\x1a\x96\x01\n\x04Step\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0e\n\x06\x61\x63tion\x18\x03 \x01(\t\x12\x33\n\x0b\x64ifferences\x18\x04 \x03(\x0b\x32\x1e.flota.v1.StackPlan.Difference\x12\x10\n\x08restarts\x18\x05 \x01(\x08\x12\r\n\x05tasks\x18\x06 \x01(\x04\x12\x0c\n\x04note\x18\x07 \x01(\t\"\xda\x05\n\x0bStackChange\x12,\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32\x1c.flota.v1.StackChange.Action\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x11\n\tobject_id\x18\x04 \x01(\t\x12(\n\x07service\x18\x05 \x01(\x0b\x32\x15.flota.v1.ServiceSpecH\x00\x12(\n\x07network\x18\x06 \x01(\x0b\x32\x15.flota.v1.NetworkSpecH\x00\x12&\n\x06secret\x18\x07 \x01(\x0b\x32\x14.flota.v1.SecretSpecH\x00\x12&\n\x06\x63onfig\x18\x08 \x01(\x0b\x32\x14.flota.v1.ConfigSpecH\x00\x12\x12\n\x08revision\x18\t \x01(\x0cH\x00\x12\x0f\n\x07message\x18\n \x01(\t\x12\x11\n\tcounts_as\x18\x0b \x01(\t\x12\x10\n\x08may_fail\x18\x0c \x01(\x08\x12*\n\x0c\x64\x65pendencies\x18\r \x03(\x0b\x32\x14.flota.v1.Dependency\x12\x13\n\x0bservice_ids\x18\x0e \x03(\t\x12\x19\n\x11stopped_is_enough\x18\x0f \x01(\x08\"\x98\x02\n\x06\x41\x63tion\x12\x16\n\x12\x41\x43TION_UNSPECIFIED\x10\x00\x12\x11\n\rACTION_CREATE\x10\x01\x12\x11\n\rACTION_UPDATE\x10\x02\x12\x11\n\rACTION_REMOVE\x10\x03\x12\x0f\n\x0b\x41\x43TION_WARN\x10\x04\x12 \n\x1c\x41\x43TION_WAIT_FOR_DEPENDENCIES\x10\x05\x12\x1a\n\x16\x41\x43TION_RECORD_REVISION\x10\x06\x12\x1f\n\x1b\x41\x43TION_WAIT_FOR_CONVERGENCE\x10\x07\x12\x19\n\x15\x41\x43TION_WAIT_FOR_TASKS\x10\x08\x12\x17\n\x13\x41\x43TION_TRIM_HISTORY\x10\t\x12\x19\n\x15\x41\x43TION_REMOVE_HISTORY\x10\nB\t\n\x07\x63ontent\"n\n\nStackBatch\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0e\n\x06run_id\x18\x03 \x01(\t\x12&\n\x07\x63hanges\x18\x04 \x03(\x0b\x32\x15.flota.v1.StackChange\"\xd2\x02\n\nStackEvent\x12\'\n\x04kind\x18\x01 \x01(\x0e\x32\x19.flota.v1.StackEvent.Kind\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x11\n\tcounts_as\x18\x03 \x01(\t\x12\x35\n\twaits_for\x18\x04 \x03(\x0b\x32\".flota.v1.StackEvent.WaitsForEntry\x1a\x45\n\rWaitsForEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12#\n\x05value\x18\x02 \x01(\x0b\x32\x14.flota.v1.Dependency:\x02\x38\x01\"|\n\x04Kind\x12\r\n\tKIND_INFO\x10\x00\x12\x10\n\x0cKIND_WARNING\x10\x01\x12\x14\n\x10KIND_NOT_REMOVED\x10\x02\x12\x1e\n\x1aKIND_WAIT_FOR_DEPENDENCIES\x10\x03\x12\x1d\n\x19KIND_WAIT_FOR_CONVERGENCE\x10\x04\"\xbd\x04\n\x08StackRun\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\r\n\x05stack\x18\x03 \x01(\t\x12\x1e\n\x05owner\x18\x04 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\x0f\n\x07\x61\x64\x64ress\x18\x05 \x01(\t\x12\x12\n\nstarted_by\x18\x06 \x01(\t\x12\x30\n\rstall_timeout\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\tbatch_ids\x18\x08 \x03(\t\x12\x10\n\x08position\x18\t \x01(\r\x12\x11\n\texclusive\x18\n \x01(\x08\x12\x0f\n\x07waiting\x18\x0b \x01(\x08\x12\x10\n\x08\x66inished\x18\x0c \x01(\x08\x12\x0f\n\x07\x66\x61ilure\x18\r \x01(\t\x12$\n\x06\x65vents\x18\x0e \x03(\x0b\x32\x14.flota.v1.StackEvent\x12\x34\n\x08\x64\x65ployed\x18\x0f \x03(\x0b\x32\".flota.v1.StackRun.DeployedService\x12\x18\n\x10pending_services\x18\x10 \x03(\t\x12\x13\n\x0brevision_id\x18\x11 \x01(\t\x12\x16\n\x0e\x66\x61iled_task_id\x18\x12 \x01(\t\x12\x0e\n\x06\x61\x64vice\x18\x13 \x03(\t\x1a\x62\n\x0f\x44\x65ployedService\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x0f\n\x07\x63hanged\x18\x04 \x01(\x08\x12\x13\n\x0bupdate_mark\x18\x05 \x01(\t\"^\n\nRunOptions\x12\x0e\n\x06\x64\x65tach\x18\x01 \x01(\x08\x12\x30\n\rstall_timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x03 \x01(\t\"w\n\x0b\x44\x65ployInput\x12#\n\x04spec\x18\x01 \x01(\x0b\x32\x13.flota.v1.StackSpecH\x00\x12\x12\n\x08revision\x18\x02 \x01(\x04H\x00\x12\r\n\x05prune\x18\x03 \x01(\x08\x12\x15\n\rresolve_image\x18\x04 \x01(\tB\t\n\x07\x64\x65sired\"F\n\x10PlanStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05input\x18\x02 \x01(\x0b\x32\x15.flota.v1.DeployInput\"6\n\x11PlanStackResponse\x12!\n\x04plan\x18\x01 \x01(\x0b\x32\x13.flota.v1.StackPlan\"\x93\x01\n\x11\x41pplyStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05input\x18\x02 \x01(\x0b\x32\x15.flota.v1.DeployInput\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.RunOptions\x12\x0e\n\x06source\x18\x04 \x01(\t\x12\x13\n\x0bplan_digest\x18\x05 \x01(\t\"$\n\x12\x41pplyStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"\xdb\x01\n\x14RollbackStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12%\n\x07options\x18\x03 \x01(\x0b\x32\x14.flota.v1.RunOptions\x12G\n\rregistry_auth\x18\x04 \x03(\x0b\x32\x30.flota.v1.RollbackStackRequest.RegistryAuthEntry\x1a\x33\n\x11RegistryAuthEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\'\n\x15RollbackStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"I\n\x12RemoveStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x07options\x18\x02 \x01(\x0b\x32\x14.flota.v1.RunOptions\"%\n\x13RemoveStackResponse\x12\x0e\n\x06run_id\x18\x01 \x01(\t\"7\n\x0fGetStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x16\n\x0ewith_revisions\x18\x02 \x01(\x08\"c\n\x10GetStackResponse\x12\x11\n\tlocked_by\x18\x01 \x01(\t\x12\x0f\n\x07running\x18\x02 \x01(\x08\x12+\n\trevisions\x18\x03 \x03(\x0b\x32\x18.flota.v1.StoredRevision\"&\n\x14WatchStackRunRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.stack_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_STACKREVISION']._serialized_start=90
-  _globals['_STACKREVISION']._serialized_end=323
+  _globals['_STACKEVENT_WAITSFORENTRY']._loaded_options = None
+  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_options = b'8\001'
+  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._loaded_options = None
+  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_options = b'8\001'
+  _globals['_STACKSPEC']._serialized_start=166
+  _globals['_STACKSPEC']._serialized_end=425
+  _globals['_STACKSPEC_EXTERNAL']._serialized_start=387
+  _globals['_STACKSPEC_EXTERNAL']._serialized_end=425
+  _globals['_STACK']._serialized_start=427
+  _globals['_STACK']._serialized_end=506
+  _globals['_STACKREVISION']._serialized_start=509
+  _globals['_STACKREVISION']._serialized_end=742
+  _globals['_STOREDREVISION']._serialized_start=744
+  _globals['_STOREDREVISION']._serialized_end=867
+  _globals['_STACKPLAN']._serialized_start=870
+  _globals['_STACKPLAN']._serialized_end=1172
+  _globals['_STACKPLAN_DIFFERENCE']._serialized_start=942
+  _globals['_STACKPLAN_DIFFERENCE']._serialized_end=1019
+  _globals['_STACKPLAN_STEP']._serialized_start=1022
+  _globals['_STACKPLAN_STEP']._serialized_end=1172
+  _globals['_STACKCHANGE']._serialized_start=1175
+  _globals['_STACKCHANGE']._serialized_end=1905
+  _globals['_STACKCHANGE_ACTION']._serialized_start=1614
+  _globals['_STACKCHANGE_ACTION']._serialized_end=1894
+  _globals['_STACKBATCH']._serialized_start=1907
+  _globals['_STACKBATCH']._serialized_end=2017
+  _globals['_STACKEVENT']._serialized_start=2020
+  _globals['_STACKEVENT']._serialized_end=2358
+  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_start=2163
+  _globals['_STACKEVENT_WAITSFORENTRY']._serialized_end=2232
+  _globals['_STACKEVENT_KIND']._serialized_start=2234
+  _globals['_STACKEVENT_KIND']._serialized_end=2358
+  _globals['_STACKRUN']._serialized_start=2361
+  _globals['_STACKRUN']._serialized_end=2934
+  _globals['_STACKRUN_DEPLOYEDSERVICE']._serialized_start=2836
+  _globals['_STACKRUN_DEPLOYEDSERVICE']._serialized_end=2934
+  _globals['_RUNOPTIONS']._serialized_start=2936
+  _globals['_RUNOPTIONS']._serialized_end=3030
+  _globals['_DEPLOYINPUT']._serialized_start=3032
+  _globals['_DEPLOYINPUT']._serialized_end=3151
+  _globals['_PLANSTACKREQUEST']._serialized_start=3153
+  _globals['_PLANSTACKREQUEST']._serialized_end=3223
+  _globals['_PLANSTACKRESPONSE']._serialized_start=3225
+  _globals['_PLANSTACKRESPONSE']._serialized_end=3279
+  _globals['_APPLYSTACKREQUEST']._serialized_start=3282
+  _globals['_APPLYSTACKREQUEST']._serialized_end=3429
+  _globals['_APPLYSTACKRESPONSE']._serialized_start=3431
+  _globals['_APPLYSTACKRESPONSE']._serialized_end=3467
+  _globals['_ROLLBACKSTACKREQUEST']._serialized_start=3470
+  _globals['_ROLLBACKSTACKREQUEST']._serialized_end=3689
+  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_start=3638
+  _globals['_ROLLBACKSTACKREQUEST_REGISTRYAUTHENTRY']._serialized_end=3689
+  _globals['_ROLLBACKSTACKRESPONSE']._serialized_start=3691
+  _globals['_ROLLBACKSTACKRESPONSE']._serialized_end=3730
+  _globals['_REMOVESTACKREQUEST']._serialized_start=3732
+  _globals['_REMOVESTACKREQUEST']._serialized_end=3805
+  _globals['_REMOVESTACKRESPONSE']._serialized_start=3807
+  _globals['_REMOVESTACKRESPONSE']._serialized_end=3844
+  _globals['_GETSTACKREQUEST']._serialized_start=3846
+  _globals['_GETSTACKREQUEST']._serialized_end=3901
+  _globals['_GETSTACKRESPONSE']._serialized_start=3903
+  _globals['_GETSTACKRESPONSE']._serialized_end=4002
+  _globals['_WATCHSTACKRUNREQUEST']._serialized_start=4004
+  _globals['_WATCHSTACKRUNREQUEST']._serialized_end=4042
 # @@protoc_insertion_point(module_scope)

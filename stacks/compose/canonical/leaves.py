@@ -15,8 +15,7 @@ from typing import Any
 from flota.specs.errors import BadValue
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
-from flota.stacks.compose.notes import note, note_quotes
-from flota.stacks.compose.reading import NO_BREAK, WEB_SPACE
+from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note, note_quotes
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
 from flota.v1.specs_pb2 import LostAfter

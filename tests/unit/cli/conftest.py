@@ -58,6 +58,12 @@ def daemon(tmp_path: Path) -> Iterator[Daemon]:
         yield daemon
 
 
+@pytest.fixture(params=[3, 4], ids=["client-deploys", "leader-deploys"])
+def either_level(daemon: Daemon, request: pytest.FixtureRequest) -> None:
+    """Runs a test of stacks below feature level 4, and at it."""
+    daemon.level = request.param
+
+
 @pytest.fixture
 def swarm(daemon: Daemon) -> Daemon:
     """A daemon that is the first manager of a swarm, on node m1."""
@@ -81,7 +87,7 @@ def flota(tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest
     monkeypatch.delenv("FLOTA_DEBUG", raising=False)
     monkeypatch.setenv("COLUMNS", "200")
     # No test asks a name server: each host leads to m1, the first node.
-    monkeypatch.setattr("flota.cli.service.hosts.look_up", lambda host: {"10.0.0.1"})
+    monkeypatch.setattr("flota.client.hosts.look_up", lambda host: {"10.0.0.1"})
 
     def run(*argv: str) -> Ran:
         capfd.readouterr()

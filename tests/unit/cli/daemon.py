@@ -7,6 +7,7 @@ event loop of its own, because the command line runs one, too.
 import asyncio
 import base64
 import concurrent.futures
+import copy
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -20,7 +21,9 @@ from flota.base.stored import release
 from flota.manager.access.audit import Audit
 from flota.manager.access.users import Users
 from flota.manager.control.servicer import Control as RealControl
+from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.logbroker.broker import LogBroker
+from flota.manager.operations import Operations
 from flota.manager.orchestrator.leader import leader_loops
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
@@ -373,14 +376,21 @@ class Daemon:
         self.path = folder / "flota.sock"
         self.host = f"unix://{self.path}"
         self.cluster = Cluster()
+        self.operations = Operations(self.cluster.store, self.cluster.clock, self.cluster.random)
         self.control = self.cluster.control = Control(
-            self.cluster.store, self.cluster.clock, self.cluster.random, lambda: self.cluster.members
+            self.cluster.store,
+            self.cluster.clock,
+            self.cluster.random,
+            lambda: self.cluster.members,
+            operations=self.operations,
         )
         self.local, self.logs = Local(self.cluster), Logs()
         self.agent = Agent()  # type: ignore[abstract]  # the command line asks nothing else of it
         self.audit = Audit(self.cluster.store, self.cluster.clock)
         self.node_volumes = NodeVolumes(self.agent)
         self.upgrades = Upgrades(self.cluster)
+        # The feature level that `begin` gives the swarm; 0 = that of this release.
+        self.level = 0
         self._work: concurrent.futures.Future[None] | None = None
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="daemon", daemon=True)
@@ -397,6 +407,14 @@ class Daemon:
         """Begin a swarm without asking the command line."""
         self.run(self.cluster.begin())
         self.local.activate()
+        if self.level:
+            self.set_level(self.level)
+
+    def set_level(self, level: int) -> None:
+        """Give the swarm this feature level."""
+        cluster = copy.deepcopy(self.cluster.store.cluster)
+        cluster.feature_level = level
+        self.run(self.cluster.put(cluster))
 
     def until(self, condition: Callable[[], bool]) -> None:
         """Wait, where the store lives, until a condition holds of it."""
@@ -429,6 +447,7 @@ class Daemon:
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(self.upgrades, self._server)
         logs_pb2_grpc.add_LogsServicer_to_server(self.logs, self._server)
         await self._server.start()
+        self.stacks = asyncio.create_task(StackController(self.operations, self.control.warnings).run())
 
     def __enter__(self) -> "Daemon":
         # The calls' log lines would stand between what the command line prints.

@@ -72,6 +72,7 @@ def names_of(daemon: Daemon, kind: str) -> set[str]:
     return {each.spec.annotations.name for each in getattr(daemon.cluster.store, kind)}
 
 
+@pytest.mark.usefixtures("either_level")
 def test_deploy_makes_everything_in_order_and_waits(working: Daemon, flota: Flota, shop: Path) -> None:
     done = deploy(flota, shop)
     assert (done.status, done.err) == (0, "")
@@ -109,6 +110,7 @@ def test_the_same_again_changes_nothing_and_says_so(working: Daemon, flota: Flot
     assert working.cluster.service("shop_web").meta.version.index == version
 
 
+@pytest.mark.usefixtures("either_level")
 def test_only_what_changed_is_updated(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +137,7 @@ def test_an_image_that_was_pinned_stays_pinned_unless_asked(working: Daemon, flo
     assert working.cluster.service("shop_web").spec.task.container.image == "web:1"
 
 
+@pytest.mark.usefixtures("either_level")
 def test_a_service_that_crashes_fails_the_deploy_with_the_reason(working: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(tmp_path, CRASH)
     done = deploy(flota, file)
@@ -160,6 +163,7 @@ def test_a_service_that_no_node_takes_fails_the_deploy_in_the_end(
     assert row.startswith("nothing has moved for 1s")
 
 
+@pytest.mark.usefixtures("either_level")
 def test_prune_removes_what_the_file_no_longer_has(working: Daemon, flota: Flota, shop: Path, tmp_path: Path) -> None:
     deploy(flota, shop, "-q")
     small = write(tmp_path, QUICK + "services: {web: {<<: *quick, image: web}}", "small.yml")
@@ -172,7 +176,8 @@ def test_prune_removes_what_the_file_no_longer_has(working: Daemon, flota: Flota
     assert done.lines[-3:] == gone
     assert names_of(working, "services") == {"shop_web"}
     assert not names_of(working, "secrets")
-    assert names_of(working, "configs") == {"shop.revision.1", "shop.revision.2", "shop.revision.3"}
+    assert not flota("config", "ls", "-q").lines
+    assert flota("stack", "history", "-q", "shop").lines == ["3", "2", "1"]
 
 
 def test_what_is_external_must_be_there(working: Daemon, flota: Flota, tmp_path: Path) -> None:
@@ -233,9 +238,10 @@ def test_a_stack_of_which_managers_refuse_a_part_changes_nothing(
     assert names_of(swarm, "services") == {"other"}
     assert names_of(swarm, "networks") == {"flota", "ingress", "taken"}
     assert not names_of(swarm, "secrets")
-    assert swarm.cluster.store.index - before <= 2, "only the turn was taken and given back"
+    assert swarm.cluster.store.index == before
 
 
+@pytest.mark.usefixtures("either_level")
 def test_a_refused_update_leaves_the_others_as_they_are(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     text = "services: {first: {image: 'web:1'}, second: {image: web}, third: {image: web}}"
     assert deploy(flota, write(tmp_path, text), "-d").status == 0
@@ -247,6 +253,7 @@ def test_a_refused_update_leaves_the_others_as_they_are(swarm: Daemon, flota: Fl
     assert names_of(swarm, "services") == {"shop_first", "shop_second", "shop_third"}
 
 
+@pytest.mark.usefixtures("either_level")
 def test_a_network_that_differs_stays_with_a_warning(working: Daemon, flota: Flota, shop: Path) -> None:
     deploy(flota, shop, "-d")
     shop.write_text(SHOP.replace("internal: true", "labels: {a: b}"))
@@ -255,6 +262,7 @@ def test_a_network_that_differs_stays_with_a_warning(working: Daemon, flota: Flo
     assert "network shop_back stays as it is, although the file says something else about internal, labels" in done.err
 
 
+@pytest.mark.usefixtures("either_level")
 def test_depends_on_decides_the_order_and_waits_at_the_first_deploy(
     working: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
@@ -284,6 +292,7 @@ services:
     assert not [line for line in deploy(flota, file).lines if line.startswith("Waiting")]
 
 
+@pytest.mark.usefixtures("either_level")
 def test_what_depends_on_a_failing_service_is_not_deployed(working: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = write(
         tmp_path,
@@ -310,9 +319,12 @@ def test_ctrl_c_while_a_dependency_is_waited_for_says_what_is_missing(swarm: Dae
     while not process.stdout.readline().startswith("shop_db: overall progress: 0 out of 1"):
         assert process.poll() is None
     process.send_signal(signal.SIGINT)
-    _, err = process.communicate(timeout=120)
+    out, err = process.communicate(timeout=120)
     assert (process.returncode, err) == (130, "Interrupted: shop_web is not deployed.\n")
+    assert "Operation continuing in background." in out
     assert names_of(swarm, "services") == {"shop_db"}
+    swarm.work()
+    swarm.until(lambda: names_of(swarm, "services") == {"shop_db", "shop_web"})
 
 
 def test_several_deploys_at_once_all_succeed(working: Daemon, shop: Path) -> None:
@@ -355,6 +367,7 @@ def test_stacks_that_are_not_there(working: Daemon, flota: Flota) -> None:
     assert (done.status, done.err) == (0, "Nothing found in stack: nope\n")
 
 
+@pytest.mark.usefixtures("either_level")
 def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: Flota, shop: Path) -> None:
     before = names_of(working, "networks")
     deploy(flota, shop, "-q")
@@ -373,6 +386,7 @@ def test_rm_removes_everything_and_waits_for_the_tasks(working: Daemon, flota: F
     assert names_of(working, "networks") == before
 
 
+@pytest.mark.usefixtures("either_level")
 def test_rm_does_not_wait_for_nodes_that_are_down_and_says_what_stays(
     swarm: Daemon, flota: Flota, tmp_path: Path
 ) -> None:
@@ -458,6 +472,7 @@ def test_a_mistake_is_one_line_and_changes_nothing(
     assert done.err.startswith(said.replace("{file}", str(file)))
 
 
+@pytest.mark.usefixtures("either_level")
 def test_plan_shows_what_a_deploy_would_do_and_does_nothing(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

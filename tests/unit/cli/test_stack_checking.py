@@ -1,4 +1,4 @@
-"""What an answer of managers to a stack that is to be deployed means."""
+"""Below feature level 4: the client asks the managers whether they would accept a stack."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -7,8 +7,10 @@ import grpc
 import pytest
 from grpc.aio import AioRpcError, Metadata
 
-from flota.cli.stack.checking import refusal
-from flota.cli.stack.inventory import Inventory
+from flota.client.stacks.direct import first_refusal
+from flota.stacks.changes import deploy_changes
+from flota.stacks.model import StackState
+from flota.stacks.plan import plan
 from tests.unit.stacks.help import stack
 
 SHOP = "services: {web: {image: x, secrets: [key]}}\nsecrets: {key: {content: geheim}}"
@@ -24,7 +26,9 @@ async def answer(code: grpc.StatusCode | None, details: str = "") -> tuple[str, 
             raise AioRpcError(code, Metadata(), Metadata(), details)
 
     session: Any = SimpleNamespace(control=SimpleNamespace(CheckChanges=check))
-    return await refusal(session, stack(SHOP), Inventory({}, {}, {}, {}), False, "always"), asked[0]
+    shop = stack(SHOP)
+    refusal = await first_refusal(session, shop.name, deploy_changes(plan(shop, StackState()), shop), {})
+    return "{} {}: {}".format(*refusal) if refusal else "", asked[0]
 
 
 async def test_all_parts_are_asked_for_in_their_order_and_contents_stay_here() -> None:

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.stack import deploy_lock
-from flota.cli.stack.history import KEPT
+from flota.client.stacks import deploy_lock
+from flota.manager.controllers.stacks import lock
+from flota.stacks import records
+from flota.stacks.records import KEPT
 from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -32,6 +34,7 @@ def secret_of(daemon: Daemon) -> tuple[str, bytes]:
     return reference.secret_name, stored.spec.data
 
 
+@pytest.mark.usefixtures("either_level")
 def test_contents_rotate_without_renaming(
     swarm: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -68,6 +71,7 @@ def test_contents_rotate_without_renaming(
     assert not names_of(swarm, "secrets") | names_of(swarm, "configs")
 
 
+@pytest.mark.usefixtures("either_level")
 def test_labels_of_secrets_and_configs_change_and_nothing_else_does(swarm: Daemon, flota: Flota, shop: Path) -> None:
     deploy(flota, shop, "-d")
     store = swarm.cluster.store
@@ -107,6 +111,7 @@ def test_labels_of_secrets_and_configs_change_and_nothing_else_does(swarm: Daemo
     assert names_of(swarm, "secrets") == {"shop_password"}
 
 
+@pytest.mark.usefixtures("either_level")
 def test_history_says_what_was_deployed_and_rollback_brings_it_back(
     working: Daemon, flota: Flota, shop: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +167,7 @@ def test_revisions_that_are_not_there(swarm: Daemon, flota: Flota, shop: Path) -
     )
 
 
+@pytest.mark.usefixtures("either_level")
 def test_only_the_newest_revisions_and_what_they_need_are_kept(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "compose.yml"
     for number in range(1, KEPT + 4):
@@ -187,7 +193,8 @@ def test_two_deploys_at_once_are_one_after_the_other(
     assert [process.returncode for process in both] == [0, 0]
     images = {swarm.cluster.service(f"shop_s{n}").spec.task.container.image for n in range(12)}
     assert len(images) == 1, "never some of one and some of the other"
-    assert names_of(swarm, "configs") == {"shop.revision.1", "shop.revision.2"}, "the turn is given back"
+    assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
+    assert not names_of(swarm, "configs"), "the lock is released"
 
 
 def begin_deploy(daemon: Daemon) -> None:
@@ -199,24 +206,27 @@ def begin_deploy(daemon: Daemon) -> None:
     daemon.run(daemon.cluster.control.CreateConfig(request, None))
 
 
+@pytest.mark.usefixtures("either_level")
 def test_who_was_killed_holds_nobody_up_for_ever(
     swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("VERSION", "1")
-    monkeypatch.setattr(deploy_lock, "DEAD_SECONDS", 0.5)
+    for module in (deploy_lock, lock, records):
+        monkeypatch.setattr(module, "LEASE_SECONDS", 2)
     begin_deploy(swarm)
     done = deploy(flota, write(tmp_path, WEB), "-d")
     assert done.status == 0
     assert done.lines == [
         "Waiting: alice@far is deploying stack shop",
-        "Nothing was heard of that deploy for 0.5 seconds: going on without it",
+        "Nothing was heard of that deploy for 2 seconds: going on without it",
         "Creating network shop_default",
         "Creating service shop_web",
     ]
-    assert names_of(swarm, "configs") == {"shop.revision.1"}
+    assert "shop.deploying" not in names_of(swarm, "configs")
 
 
 def test_who_lost_its_turn_changes_nothing_more(working: Daemon, tmp_path: Path) -> None:
+    working.set_level(3)
     file = write(
         tmp_path,
         """
@@ -227,7 +237,7 @@ services:
     )
     command = ["-H", working.host, "stack", "deploy", "-c", str(file), "shop"]
     code = (
-        "import sys; from flota.cli.stack import deploy_lock; from flota.cli.main import main;"
+        "import sys; from flota.client.stacks import deploy_lock; from flota.cli.main import main;"
         f"deploy_lock.BEAT_SECONDS = 0.05; sys.exit(main({command!r}))"
     )
     process = subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE, text=True)

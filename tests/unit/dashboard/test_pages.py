@@ -104,6 +104,19 @@ async def test_a_stack_is_planned_then_deployed_brought_back_and_removed(site: S
     await site.until(lambda: not site.cluster.tables.services)
 
 
+async def test_only_the_plan_that_was_shown_is_deployed(site: Site) -> None:
+    def digest(page: str) -> str:
+        return page.partition('name="plan" value="')[2].partition('"')[0]
+
+    shown = digest(await site.post("/plan", name="shop", text=SHOP))
+    edited = SHOP.replace("replicas: 2", "replicas: 1")
+    page = await site.post("/deploy", name="shop", text=edited, plan=shown)
+    assert "Nothing was deployed: the plan has changed since it was shown." in page
+    assert not site.daemon.cluster.store.services.by_name("shop_web")
+    await site.post("/deploy", name="shop", text=edited, plan=digest(page))
+    await site.until(lambda: site.running("shop_web") == 1)
+
+
 async def test_a_stack_from_a_page_reads_nothing_of_this_machine(site: Site) -> None:
     text = SHOP + "secrets: {a: {file: /etc/hostname}, b: {environment: HOME}}\n"
     assert "cannot read /etc/hostname" in await site.post("/plan", name="shop", text=text)

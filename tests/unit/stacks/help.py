@@ -10,7 +10,8 @@ from flota.stacks.compose.loading import Project, Source, load
 from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.tree import Items, Map
 from flota.stacks.errors import ComposeError
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.model import Stack
+from flota.stacks.translation.stack import translate
 from flota.v1.specs_pb2 import ServiceSpec
 
 

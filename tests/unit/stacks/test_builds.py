@@ -5,8 +5,9 @@ from pathlib import Path
 import pytest
 
 from flota.stacks.errors import ComposeError
+from flota.stacks.model import Stack
 from flota.stacks.translation.builds import Build
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.translation.stack import translate
 from tests.unit.stacks.help import project
 
 

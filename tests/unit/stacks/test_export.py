@@ -10,8 +10,9 @@ from flota.specs.defaults import with_defaults
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.errors import ComposeError
+from flota.stacks.model import Stack
 from flota.stacks.translation.exporting import Exported, export
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.translation.stack import translate
 from flota.v1.objects_pb2 import Config, Network
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.examples import fewer

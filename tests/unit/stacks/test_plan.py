@@ -7,8 +7,9 @@ from hypothesis import assume, given
 
 from flota.specs.defaults import with_defaults
 from flota.stacks.errors import ComposeError
-from flota.stacks.plan import Plan, StackState, plan
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.model import Stack, StackState
+from flota.stacks.plan import Plan, plan
+from flota.stacks.translation.stack import translate
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from tests.examples import fewer
 from tests.unit.stacks.help import stack

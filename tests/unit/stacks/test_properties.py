@@ -19,7 +19,8 @@ from flota.stacks.compose.reading import read_document
 from flota.stacks.compose.tree import Map, copy
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.errors import ComposeError
-from flota.stacks.translation.stack import Stack, translate
+from flota.stacks.model import Stack
+from flota.stacks.translation.stack import translate
 from tests.examples import fewer
 from tests.unit.stacks.help import plain
 from tests.unit.stacks.trees import ANYTHING, DOCUMENTS, NEARLY, NOISE

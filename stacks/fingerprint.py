@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
-from functools import lru_cache
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -43,6 +42,5 @@ def same_secret(secret: Secret, spec: SecretSpec) -> bool:
     return not mark or matches(mark, spec.data)
 
 
-@lru_cache(maxsize=256)
 def _hash(data: bytes, salt: bytes) -> str:
     return hashlib.scrypt(data, salt=salt, n=_COST, r=_BLOCK, p=_PARALLEL, dklen=32).hex()

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import grpc.aio
 
-from flota.cli.session import Session
+from flota.client.session import Session
 from flota.v1.routes_pb2 import HttpRoute
 
 # Seconds for all names together.

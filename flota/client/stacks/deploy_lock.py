@@ -1,4 +1,4 @@
-"""Allows one deploy of a stack at a time, across machines: a lock with a lease.
+"""Below feature level 4: allows one deploy of a stack at a time, across machines, by a lock with a lease.
 
 The lock is a small config in the cluster. Its holder updates a label every few seconds; a waiting deploy that sees no
 update for long enough takes over the lock, as the holder was killed or disconnected. Each process compares only times
@@ -15,23 +15,22 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
-from flota.cli.failures import CommandFailed
-from flota.stacks.records import TURN, record_name
+from flota.client.errors import Conflict
+from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.stack_records import RECORD
 
 if TYPE_CHECKING:
-    from flota.cli.session import Session
+    from flota.client.session import Session
     from flota.v1.objects_pb2 import Config
 
-_HOLDER = "flota.stack.holder"
-_BEAT = "flota.stack.beat"
 BEAT_SECONDS = 3.0
-# Lease time: after this many seconds without an update the holder is considered dead. Longer than an election of a new
-# leader.
-DEAD_SECONDS = 20.0
 # A manager failed: retry on the next one.
 _RETRY_SECONDS = 0.2
+
+
+class LockLost(Conflict):
+    """Another process has taken over the lock."""
 
 
 def who() -> str:
@@ -42,7 +41,7 @@ def who() -> str:
 
 
 def _holder(lock: Config) -> str:
-    return lock.spec.annotations.labels.get(_HOLDER, "another user")
+    return lock.spec.annotations.labels.get(HOLDER, "another user")
 
 
 class DeployLock:
@@ -55,7 +54,7 @@ class DeployLock:
         self._labels = {
             NAMESPACE: stack,
             RECORD: TURN,
-            _HOLDER: f"{who()} (process {os.getpid()})",
+            HOLDER: f"{who()} (process {os.getpid()})",
         }
         self._mine: Config | None = None
         self._beats = 0
@@ -74,13 +73,13 @@ class DeployLock:
                 say(f"Waiting: {_holder(other)} is deploying stack {self._stack}")
             silent = await self._watch(other)
             if silent is not None and await self._update(silent):
-                say(f"Nothing was heard of that deploy for {DEAD_SECONDS:g} seconds: going on without it")
+                say(f"Nothing was heard of that deploy for {LEASE_SECONDS:g} seconds: going on without it")
                 return
 
     async def _watch(self, other: Config) -> Config | None:
         """Follow another holder's lock.
 
-        Returns None once it is released, or its last state when that is DEAD_SECONDS old.
+        Returns None once it is released, or its last state when that is LEASE_SECONDS old.
         """
         import grpc
 
@@ -89,7 +88,7 @@ class DeployLock:
 
         request = WatchRequest(selectors=[WatchRequest.Selector(kind="config", ids=[other.id])], include_existing=True)
         loop = asyncio.get_running_loop()
-        newest, due = other, loop.time() + DEAD_SECONDS
+        newest, due = other, loop.time() + LEASE_SECONDS
         while True:
             there = False
             try:
@@ -100,7 +99,7 @@ class DeployLock:
                             return None
                         now = message.object.config
                         if message.object.HasField("config") and now.meta.version != newest.meta.version:
-                            newest, due = now, loop.time() + DEAD_SECONDS
+                            newest, due = now, loop.time() + LEASE_SECONDS
                             limit.reschedule(due)
             except TimeoutError:
                 return newest
@@ -147,7 +146,7 @@ class DeployLock:
 
         self._beats += 1
         spec = ConfigSpec()
-        spec.annotations.labels.update(self._labels | {_BEAT: str(self._beats)})
+        spec.annotations.labels.update(self._labels | {BEAT: str(self._beats)})
         request = UpdateConfigRequest(config_id=config.id, version=config.meta.version, spec=spec)
         try:
             self._mine = (await self._session.control.UpdateConfig(request)).config
@@ -175,7 +174,7 @@ class DeployLock:
                     # Managers of an older version cannot renew it, but then no other process can take the lock over,
                     # either.
                     await loop.create_future()
-                if error.code() != grpc.StatusCode.UNAVAILABLE or loop.time() - heard > DEAD_SECONDS:
+                if error.code() != grpc.StatusCode.UNAVAILABLE or loop.time() - heard > LEASE_SECONDS:
                     return
 
     async def taken_by(self) -> str:
@@ -203,7 +202,7 @@ class DeployLock:
 async def deploy_lock(session: Session, stack: str, say: Callable[[str], None]) -> AsyncIterator[DeployLock]:
     """Hold the lock of `stack`; `say` prints what it waits for.
 
-    Raises CommandFailed when another process takes over the lock, as this one did not renew it in time.
+    Raises LockLost when another process takes over the lock, as this one did not renew it in time.
     """
     lock = DeployLock(session, stack)
     await lock.take(say)
@@ -223,9 +222,9 @@ async def deploy_lock(session: Session, stack: str, say: Callable[[str], None]) 
         if not lock.lost:
             raise
         working.uncancel()
-        raise CommandFailed(
+        raise LockLost(
             f"{await lock.taken_by()} took over stack {stack} with another deploy, as this one was not heard of for "
-            f"{DEAD_SECONDS:g} seconds: this one changes nothing more (flota stack diff shows what it has left undone)"
+            f"{LEASE_SECONDS:g} seconds: this one changes nothing more (flota stack diff shows what it has left undone)"
         ) from None
     finally:
         keeping.cancel()

@@ -1,0 +1,31 @@
+"""`flota stack logs`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from flota.cli import completion
+from flota.cli.commands.service_logs import log_options, show_logs
+from flota.cli.failures import CommandFailed
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+
+
+@click.command(cls=Command, examples=["flota stack logs shop", "flota stack logs --follow --tail 20 shop"])
+@log_options
+@click.argument("name", metavar="STACK", shell_complete=completion.stacks)
+@talks
+async def logs(session: Session, /, name: str, **flags: Any) -> None:
+    """Show the logs of all services of STACK, in order of time.
+
+    With --follow, also those of services that the stack gets later.
+    """
+    from flota.client.stacks.inventory import services_of
+
+    services = await services_of(session, name)
+    if not services:
+        raise CommandFailed(f"nothing found in stack: {name}")
+    largest = max(service.spec.replicated.replicas for service in services)
+    await show_logs(session, service_ids=[service.id for service in services], largest=largest, stack=name, **flags)

@@ -1,0 +1,54 @@
+"""Prints the progress of a deploy, a rollback or a removal, and says what Ctrl-C leaves behind."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from flota.cli.progress import LiveDisplay, PlainDisplay
+from flota.client.stacks.deploy_lock import LockLost
+from flota.client.stacks.reporting import Reporter
+from flota.client.waiting import Display
+from flota.stacks.changes import not_deployed
+
+
+class Printer(Reporter):
+    """With `quiet`, waits show nothing."""
+
+    def __init__(self, quiet: bool) -> None:
+        super().__init__()
+        self._quiet = quiet
+
+    def say(self, text: str) -> None:
+        click.echo(text)
+
+    def warn(self, text: str) -> None:
+        click.echo(f"Warning: {text}", err=True)
+
+    def display(self, several: bool) -> Display | None:
+        return None if self._quiet else LiveDisplay(several) if sys.stdout.isatty() else PlainDisplay(several)
+
+
+@contextmanager
+def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
+    """A printer for one run. Ctrl-C during the wait for convergence ends the block without an error."""
+    printer = Printer(quiet)
+    try:
+        yield printer
+    except LockLost:
+        if printer.pending:
+            click.echo(f"Given up: {not_deployed(printer.pending)}.", err=True)
+        raise
+    except asyncio.CancelledError:
+        if printer.pending:
+            click.echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
+        if printer.accepted or printer.converging:
+            click.echo(f"Operation continuing in background.\nUse `flota stack ps {stack}` to check progress.")
+        task = asyncio.current_task()
+        if not printer.converging or task is None:
+            raise
+        task.uncancel()

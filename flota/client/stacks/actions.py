@@ -1,0 +1,212 @@
+"""Plan, deploy, roll back and remove stacks. All raise ClientError, or gRPC's error outside of `connect`."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from flota.client import hosts, lookup
+from flota.client.errors import Missing
+from flota.client.image_pins import pin_all
+from flota.client.registry_auth import credentials_for
+from flota.client.stacks import direct
+from flota.client.stacks.deploy_lock import who
+from flota.client.stacks.following import Follower, submit
+from flota.client.stacks.inventory import inventory, leader_deploys, services_of
+from flota.client.stacks.reporting import Options, Reporter
+from flota.stacks.plan import Plan
+from flota.stacks.records import stack_of
+from flota.v1 import stack_pb2 as api
+from flota.v1.network_options import PREDEFINED
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.stacks.model import Stack
+
+_DEFAULTS = Options()
+
+
+async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[Plan, list[str]]:
+    """What deploying `stack` would change, and warnings."""
+    stack, warnings = await _with_digests(session, stack, options)
+    if not await leader_deploys(session):
+        return await direct.plan(session, stack, options), warnings
+    made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
+    return made, warnings + more
+
+
+async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[Plan, list[str]]:
+    """What a rollback to `revision` would change, and warnings."""
+    if await leader_deploys(session):
+        return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
+    options = Options(prune=True)
+    stack, warnings = await _with_digests(session, stack_of(name, revision), options)
+    return await direct.plan(session, stack, options, keep_objects=True), warnings
+
+
+async def deploy(
+    session: Session, stack: Stack, options: Options = _DEFAULTS, reporter: Reporter | None = None
+) -> None:
+    """Deploy `stack`, and wait until it has converged unless detached."""
+    reporter = reporter or Reporter()
+    await _check_external(session, stack, "is declared as external")
+    prepare = _preparer(session, stack, options, reporter)
+
+    async def call() -> str:
+        request = api.ApplyStackRequest(
+            name=stack.name,
+            input=_input(await prepare(), options),
+            options=_run_options(options),
+            source=options.source,
+            plan_digest=options.plan_digest,
+        )
+        return (await session.control.ApplyStack(request)).run_id
+
+    await _run(session, stack, reporter, call, lambda: direct.deploy(session, stack.name, prepare, options, reporter))
+
+
+async def roll_back(
+    session: Session,
+    name: str,
+    revision: api.StackRevision,
+    options: Options = _DEFAULTS,
+    reporter: Reporter | None = None,
+) -> None:
+    """Restore the services of `revision`, and remove the others."""
+    reporter = reporter or Reporter()
+    options = replace(options, prune=True, resolve_image="always", source=f"rollback to {revision.revision}")
+    stack = stack_of(name, revision)
+    await _check_external(session, stack, "is needed")
+    prepare = _preparer(session, stack, options, reporter)
+
+    async def call() -> str:
+        request = api.RollbackStackRequest(name=name, revision=revision.revision, options=_run_options(options))
+        for spec in stack.services if options.with_registry_auth else ():
+            request.registry_auth[spec.annotations.name] = credentials_for(spec.task.container.image, session.warn)
+        return (await session.control.RollbackStack(request)).run_id
+
+    await _run(
+        session,
+        stack,
+        reporter,
+        call,
+        lambda: direct.deploy(session, name, prepare, options, reporter, keep_objects=True),
+    )
+
+
+async def remove(
+    session: Session, name: str, detach: bool = False, reporter: Reporter | None = None
+) -> list[str] | None:
+    """Remove a stack. Returns a line for each object that could not be removed; None if there is no such stack."""
+    reporter = reporter or Reporter()
+    if not name:
+        # As a filter it would select every stack.
+        return None
+    there = await inventory(session, name)
+    if not await leader_deploys(session):
+        if not there:
+            return None
+        await direct.remove(session, name, detach, reporter)
+        return reporter.not_removed
+    known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not there))
+    if not (there or known.revisions or known.running):
+        return None
+
+    async def call() -> str:
+        request = api.RemoveStackRequest(name=name, options=_run_options(Options(detach=detach)))
+        return (await session.control.RemoveStack(request)).run_id
+
+    await Follower(session, await submit(session, name, reporter, call), reporter).run()
+    return reporter.not_removed
+
+
+async def _run(
+    session: Session,
+    stack: Stack,
+    reporter: Reporter,
+    call: Callable[[], Awaitable[str]],
+    without_leader: Callable[[], Awaitable[None]],
+) -> None:
+    routes = [route for spec in stack.services for route in spec.routes]
+    existing = await services_of(session, stack.name) if routes else []
+
+    async def check_hosts() -> None:
+        former = [route for service in existing for route in service.spec.routes]
+        for warning in await hosts.host_warnings(session, routes, former, hosts.look_up):
+            reporter.warn(warning)
+
+    work: Awaitable[None]
+    if await leader_deploys(session):
+        work = Follower(session, await submit(session, stack.name, reporter, call), reporter).run()
+    else:
+        work = without_leader()
+    # Concurrently: a name server may be slow.
+    checking = asyncio.create_task(check_hosts(), name="hosts of new routes")
+    try:
+        await work
+        await checking
+    finally:
+        checking.cancel()
+    for line in reporter.not_removed:
+        reporter.warn(line)
+    if not reporter.changed:
+        reporter.say(f"Nothing changed: stack {stack.name} is what the files say")
+
+
+def _preparer(session: Session, stack: Stack, options: Options, reporter: Reporter) -> Callable[[], Awaitable[Stack]]:
+    """A function that gives the stack with digests and credentials. Call it once the stack's turn has come."""
+    warned: set[str] = set()
+
+    async def prepare() -> Stack:
+        pinned, warnings = await _with_digests(session, stack, options)
+        for warning in warnings:
+            if warning not in warned:
+                warned.add(warning)
+                reporter.warn(warning)
+        for spec in pinned.services if options.with_registry_auth else ():
+            spec.task.container.registry_auth = credentials_for(spec.task.container.image, session.warn)
+        return pinned
+
+    return prepare
+
+
+async def _with_digests(session: Session, stack: Stack, options: Options) -> tuple[Stack, list[str]]:
+    """Resolved by this machine's node, which knows the images built here; for a remote session by the leader."""
+    pinned = replace(stack, services=copy.deepcopy(stack.services))
+    existing = {service.spec.annotations.name: service for service in await services_of(session, stack.name)}
+    return pinned, await pin_all(session, pinned.services, existing, options.resolve_image)
+
+
+async def _check_external(session: Session, stack: Stack, why: str) -> None:
+    finders: dict[str, Callable[[Session, str], Awaitable[object]]] = {
+        "network": lookup.network,
+        "secret": lookup.secret,
+        "config": lookup.config,
+    }
+    for kind, name in stack.external:
+        if kind == "network" and name in PREDEFINED:
+            continue
+        try:
+            await finders[kind](session, name)
+        except Missing:
+            hint = f"flota {kind} create {name}{'' if kind == 'network' else ' FILE'}"
+            raise Missing(f"{kind} {name!r} {why}, but it does not exist: create it first ({hint})") from None
+
+
+async def _ask_for_plan(session: Session, name: str, given: api.DeployInput) -> tuple[Plan, list[str]]:
+    answer = await session.control.PlanStack(api.PlanStackRequest(name=name, input=given))
+    return Plan.from_message(name, answer.plan), list(answer.plan.warnings)
+
+
+def _input(stack: Stack, options: Options) -> api.DeployInput:
+    return api.DeployInput(spec=stack.to_message(), prune=options.prune, resolve_image=options.resolve_image)
+
+
+def _run_options(options: Options) -> api.RunOptions:
+    message = api.RunOptions(detach=options.detach, client=who())
+    if options.stall_timeout is not None:
+        message.stall_timeout.FromNanoseconds(round(options.stall_timeout * 1e9))
+    return message

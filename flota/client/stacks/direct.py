@@ -1,0 +1,275 @@
+"""Below feature level 4: this client executes a plan's changes through the calls for single objects.
+
+The managers try all of them first (CheckChanges). The lock and the revisions are configs. A deploy ends with its
+client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from flota.client.errors import ClientError, NotConverged, Refused
+from flota.client.retry import retry_on_conflict
+from flota.client.stacks.deploy_lock import deploy_lock, who
+from flota.client.stacks.inventory import inventory, tasks_of
+from flota.client.stacks.removed_tasks import wait_until_gone
+from flota.client.stacks.reporting import Options, Reporter, wait_for
+from flota.client.waiting import Display
+from flota.specs.convergence import Convergence
+from flota.stacks import changes as planned
+from flota.stacks import records
+from flota.stacks.fingerprint import same_secret
+from flota.stacks.plan import Plan
+from flota.stacks.plan import plan as make_plan
+from flota.v1 import control_pb2 as api
+from flota.v1.stack_pb2 import StackChange, StackEvent
+from flota.v1.task_states import is_wanted
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.stacks.model import Stack
+    from flota.v1.objects_pb2 import Service
+
+_VERBS = {planned.CREATE: "Create", planned.UPDATE: "Update", planned.REMOVE: "Remove"}
+_REFUSAL = re.compile(r"(service|network|secret|config) (\S+): (.*)", re.DOTALL)
+
+
+async def plan(session: Session, stack: Stack, options: Options, keep_objects: bool = False) -> Plan:
+    """The plan, with the managers' refusal if there is one."""
+    made, _, refusal = await _plan(session, stack, options, keep_objects)
+    return made.with_refusal(*refusal) if refusal else made
+
+
+async def deploy(
+    session: Session,
+    name: str,
+    prepare: Callable[[], Awaitable[Stack]],
+    options: Options,
+    reporter: Reporter,
+    keep_objects: bool = False,
+) -> None:
+    """Deploy the stack that `prepare` returns."""
+    executor = _Executor(session, name, reporter, options.stall_timeout)
+    async with deploy_lock(session, name, reporter.say):
+        made, changes, refusal = await _plan(session, await prepare(), options, keep_objects)
+        if refusal:
+            raise Refused("{} {}: {}; nothing of stack {} was changed".format(*refusal, name))
+        if options.plan_digest not in ("", made.digest):
+            raise Refused(f"the plan has changed since it was shown; nothing of stack {name} was changed")
+        await asyncio.to_thread(planned.add_fingerprints, changes)
+        reporter.pending = planned.service_names(changes)
+        end = 1 + [change.action for change in changes].index(StackChange.ACTION_RECORD_REVISION)
+        await executor.run(changes[:end])
+    if not options.detach:
+        await executor.run(changes[end : end + 1])
+        end += 1
+    if any(change.action == planned.REMOVE for change in changes[end:]):
+        async with deploy_lock(session, name, reporter.say):
+            await executor.run(changes[end:])
+    else:
+        await executor.run(changes[end:])
+
+
+async def remove(session: Session, name: str, detach: bool, reporter: Reporter) -> None:
+    """Remove a stack; `reporter` gets what could not be removed."""
+    async with deploy_lock(session, name, reporter.say):
+        await _Executor(session, name, reporter, None).run(
+            planned.removal_changes(await inventory(session, name), detach)
+        )
+
+
+async def _plan(
+    session: Session, stack: Stack, options: Options, keep_objects: bool
+) -> tuple[Plan, list[StackChange], tuple[str, str, str] | None]:
+    """The plan, its changes, and the kind, name and reason of the first that the managers would refuse."""
+    there = await inventory(session, stack.name)
+    tasks = await tasks_of(session, [service.id for service in there.services.values()])
+    wanted = Counter(task.service_id for task in tasks if is_wanted(task))
+    there.tasks = {name: wanted[service.id] for name, service in there.services.items()}
+    networks = (await session.control.ListNetworks(api.ListNetworksRequest())).networks
+    there.all_networks = {network.id: network for network in networks}
+    # Comparing a secret's content takes a slow hash.
+    made = await asyncio.to_thread(
+        make_plan,
+        stack,
+        there,
+        prune=options.prune,
+        keep_objects=keep_objects,
+        resolve_image=options.resolve_image,
+        same_secret=same_secret,
+    )
+    changes = planned.deploy_changes(made, stack, detach=options.detach, source=options.source, deployed_by=who())
+    versions = {service.id: service.meta.version.index for service in there.services.values()}
+    return made, changes, await first_refusal(session, stack.name, changes, versions)
+
+
+async def first_refusal(
+    session: Session, stack: str, changes: Sequence[StackChange], versions: dict[str, int]
+) -> tuple[str, str, str] | None:
+    """Ask the managers; `versions` are those of the services, by id."""
+    request = api.CheckChangesRequest()
+    for change in changes:
+        if change.action == planned.CREATE or (change.kind == "service" and change.action in planned.WRITES):
+            call = _request(change, versions.get(change.object_id, 0))
+            if change.kind in ("secret", "config"):
+                # Contents are large, or secret.
+                call.spec.ClearField("data")
+            request.changes.add(**{f"{_VERBS[change.action].lower()}_{change.kind}": call})
+    try:
+        await session.control.CheckChanges(request)
+    except grpc.aio.AioRpcError as error:
+        details = error.details() or ""
+        if error.code() == grpc.StatusCode.UNAVAILABLE:
+            raise
+        if error.code() == grpc.StatusCode.UNIMPLEMENTED and details.startswith("Method not found"):
+            # Managers of an older release cannot check: they refuse when the part is created.
+            return None
+        if (match := _REFUSAL.fullmatch(details)) is None:
+            return "stack", stack, details
+        return match[1], match[2], planned.with_hint(*match.groups())
+    return None
+
+
+def _request(change: StackChange, version: int = 0) -> Any:
+    """The request of the call that makes a change, such as CreateNetworkRequest."""
+    request = getattr(api, f"{_VERBS[change.action]}{change.kind.title()}Request")()
+    if change.action != planned.CREATE:
+        setattr(request, f"{change.kind}_id", change.object_id)
+    if change.action != planned.REMOVE:
+        request.spec.CopyFrom(getattr(change, change.kind))
+    if change.action == planned.UPDATE:
+        request.version.index = version
+    return request
+
+
+class _Executor:
+    def __init__(self, session: Session, name: str, reporter: Reporter, stall_timeout: float | None) -> None:
+        self._session, self._name, self._reporter, self._stall_timeout = session, name, reporter, stall_timeout
+        # The services after their change, by name; the ids of those that were created, and created or changed.
+        self._deployed: dict[str, Service] = {}
+        self._created: set[str] = set()
+        self._changed: set[str] = set()
+        self._counted: list[str] = []
+        self._revision_id = ""
+
+    async def run(self, changes: Sequence[StackChange]) -> None:
+        for change in changes:
+            match change.action:
+                case StackChange.ACTION_WARN:
+                    self._reporter.report(planned.event_of(change))
+                case StackChange.ACTION_WAIT_FOR_DEPENDENCIES:
+                    await self._wait_for_dependencies(change)
+                case StackChange.ACTION_RECORD_REVISION:
+                    await self._record_revision(change)
+                case StackChange.ACTION_WAIT_FOR_CONVERGENCE:
+                    await self._wait_for_convergence()
+                case StackChange.ACTION_WAIT_FOR_TASKS:
+                    await wait_until_gone(self._session, list(change.service_ids), change.stopped_is_enough)
+                case StackChange.ACTION_TRIM_HISTORY:
+                    await self._trim_history()
+                case StackChange.ACTION_REMOVE_HISTORY:
+                    for revision in (await inventory(self._session, self._name)).revisions:
+                        await self._remove_quietly("config", revision.id)
+                case _:
+                    await self._write(change)
+
+    async def _write(self, change: StackChange) -> None:
+        changed, answer, failure = True, None, ""
+        try:
+            changed, answer = await retry_on_conflict(lambda: self._call(change))
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.UNAVAILABLE:
+                raise
+            if change.action != planned.REMOVE or error.code() != grpc.StatusCode.NOT_FOUND:
+                failure = f"{change.kind} {change.name}: {error.details()}"
+        if failure and not change.may_fail:
+            raise ClientError(failure)
+        event = planned.event_of(change, changed)
+        self._reporter.report(event)
+        self._counted += [event.counts_as] if event.counts_as else []
+        if failure:
+            self._reporter.not_removed.append(failure)
+        if answer is not None and change.HasField("service"):
+            self._reporter.pending.remove(change.name)
+            self._deployed[change.name] = answer.service
+            if change.action == planned.CREATE:
+                self._created.add(answer.service.id)
+            if changed:
+                self._changed.add(answer.service.id)
+                for warning in answer.warnings:
+                    self._reporter.warn(f"service {change.name}: {warning}")
+
+    async def _call(self, change: StackChange) -> tuple[bool, Any]:
+        """Whether anything changed, and the answer."""
+        control, kind, version = self._session.control, change.kind, 0
+        if change.action == planned.UPDATE:
+            get = getattr(api, f"Get{kind.title()}Request")(**{f"{kind}_id": change.object_id})
+            version = getattr(await getattr(control, f"Get{kind.title()}")(get), kind).meta.version.index
+        answer = await getattr(control, f"{_VERBS[change.action]}{kind.title()}")(_request(change, version))
+        return not change.HasField("service") or answer.service.meta.version.index != version, answer
+
+    async def _remove_quietly(self, kind: str, id: str) -> None:
+        with suppress(grpc.aio.AioRpcError):
+            await self._call(StackChange(action=planned.REMOVE, kind=kind, object_id=id))
+
+    async def _wait(self, event: StackEvent) -> None:
+        display = self._reporter.report(event) or Display()
+        services = [service for service in self._deployed.values() if service.id in event.waits_for]
+        if services:
+            await wait_for(self._session, event, services, self._created, display, self._stall_timeout)
+
+    async def _wait_for_dependencies(self, change: StackChange) -> None:
+        try:
+            await self._wait(planned.dependency_event(change, {name: each.id for name, each in self._deployed.items()}))
+        except NotConverged as failure:
+            left = planned.not_deployed(self._reporter.pending)
+            reason, newline, details = str(failure).partition("\n")
+            raise ClientError(f"{reason}; {left}, as {change.name} depends on it{newline}{details}") from None
+
+    async def _wait_for_convergence(self) -> None:
+        states = {service.id: Convergence(service) for service in self._deployed.values()}
+        for task in await tasks_of(self._session, list(states)):
+            states[task.service_id].observe_task(task)
+        waited = [each.service for id, each in states.items() if id in self._changed or not each.progress().converged]
+        try:
+            await self._wait(planned.convergence_event(waited))
+        except NotConverged as failure:
+            await self._set_outcome(str(failure).partition("\n")[0])
+            raise
+        await self._set_outcome(records.CONVERGED)
+
+    async def _record_revision(self, change: StackChange) -> None:
+        if not change.revision:
+            return
+        past = (await inventory(self._session, self._name)).revisions
+        revision = records.next_revision(change.revision, past, records.summary_of(self._counted), time.time())
+        self._revision_id = revision.id
+        if not revision.id:
+            request = api.CreateConfigRequest(spec=records.as_config(revision).spec)
+            self._revision_id = (await self._session.control.CreateConfig(request)).config.id
+
+    async def _set_outcome(self, outcome: str) -> None:
+        """Never fails, as the outcome is only information."""
+        if not self._revision_id:
+            return
+        with suppress(grpc.aio.AioRpcError):
+            now = (await self._session.control.GetConfig(api.GetConfigRequest(config_id=self._revision_id))).config
+            now.spec.annotations.labels[records.OUTCOME] = records.short_outcome(outcome)
+            request = api.UpdateConfigRequest(config_id=now.id, version=now.meta.version, spec=now.spec)
+            await self._session.control.UpdateConfig(request)
+
+    async def _trim_history(self) -> None:
+        there = await inventory(self._session, self._name)
+        trimmed = records.trim(there.revisions, there)
+        for kind, id in [*(("config", old.id) for old in there.revisions[records.KEPT :]), *trimmed.unneeded]:
+            await self._remove_quietly(kind, id)
+        if trimmed.notice and planned.ROTATED in self._counted:
+            self._reporter.say(trimmed.notice)

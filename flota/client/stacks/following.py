@@ -1,0 +1,127 @@
+"""Submits a run to the leader, and follows it to its end, also across a change of leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import grpc
+
+from flota.client.errors import ClientError, Conflict, Forbidden, NotConverged, Refused, Unavailable
+from flota.client.reconnect import until_true
+from flota.client.stacks.inventory import services_of
+from flota.client.stacks.reporting import Reporter, wait_for
+from flota.client.waiting import failure_report
+from flota.v1.stack_pb2 import GetStackRequest, StackEvent, StackRun, WatchStackRunRequest
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.client.waiting import Display
+
+_POLL_SECONDS = 0.25
+# Of a request whose stack is changed by others each time while it is planned.
+_ATTEMPTS = 50
+# Seconds that the display gets to see for itself what the leader has seen.
+_DISPLAY_LAG = 10.0
+_REFUSALS = {
+    grpc.StatusCode.PERMISSION_DENIED: Forbidden,
+    grpc.StatusCode.ALREADY_EXISTS: Conflict,
+    grpc.StatusCode.INVALID_ARGUMENT: Refused,
+    grpc.StatusCode.FAILED_PRECONDITION: Refused,
+    grpc.StatusCode.NOT_FOUND: Refused,
+    grpc.StatusCode.UNIMPLEMENTED: Refused,
+}
+
+
+async def submit(session: Session, name: str, reporter: Reporter, call: Callable[[], Awaitable[str]]) -> str:
+    """Wait for the stack's turn, then make `call`, which returns the id of the run."""
+    told = False
+    for _ in range(_ATTEMPTS):
+        while holder := (await session.control.GetStack(GetStackRequest(name=name))).locked_by:
+            if not told:
+                told = True
+                reporter.say(f"Waiting: {holder} is deploying stack {name}")
+            await asyncio.sleep(_POLL_SECONDS)
+        try:
+            run_id = await call()
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.ABORTED:
+                continue
+            if error.code() in _REFUSALS:
+                raise _REFUSALS[error.code()](error.details() or "") from None
+            raise
+        reporter.accepted = True
+        return run_id
+    raise Conflict(f"other clients keep changing stack {name}: try again; nothing of it was changed")
+
+
+class Follower:
+    """Reports the log of one run. The leader decides the outcome; displays only show the progress of tasks."""
+
+    def __init__(self, session: Session, run_id: str, reporter: Reporter) -> None:
+        self._session, self._run_id, self._reporter = session, run_id, reporter
+        self._reported = 0
+        self._showing: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Return when the run has ended well. Raises NotConverged or ClientError with its failure, Unavailable."""
+        try:
+            await until_true(self._follow)
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.UNAVAILABLE:
+                raise
+            raise Unavailable(
+                f"the managers have accepted the change and go on with it, but do not answer now ({error.details()}); "
+                "flota stack history will show the outcome"
+            ) from None
+        finally:
+            await self._end_display(0)
+
+    async def _follow(self, hear: Callable[[], None]) -> bool:
+        stream = self._session.control.WatchStackRun(WatchStackRunRequest(run_id=self._run_id))
+        opened = False
+        try:
+            async for run in stream:
+                opened = True
+                await self._report(run)
+                if run.failure:
+                    report = await failure_report(self._session, run.failure, run.failed_task_id, run.advice)
+                    raise (NotConverged if self._reporter.converging else ClientError)(report)
+                if run.finished:
+                    return True
+        finally:
+            stream.cancel()
+            if opened:
+                # A run may be silent for long: the time to reconnect counts from the loss of the stream.
+                hear()
+        return False
+
+    async def _report(self, run: StackRun) -> None:
+        lag = 0 if run.failure else _DISPLAY_LAG
+        self._reporter.pending = list(run.pending_services)
+        for event in run.events[self._reported :]:
+            await self._end_display(lag)
+            self._reported += 1
+            if (display := self._reporter.report(event)) is not None:
+                self._showing = asyncio.create_task(self._show(run, event, display))
+        if not run.waiting:
+            await self._end_display(lag)
+
+    async def _show(self, run: StackRun, event: StackEvent, display: Display) -> None:
+        with suppress(ClientError, grpc.aio.AioRpcError):
+            found = {service.id: service for service in await services_of(self._session, run.stack)}
+            services = [found[each.id] for each in run.deployed if each.id in event.waits_for and each.id in found]
+            created = {each.id for each in run.deployed if each.created}
+            await wait_for(self._session, event, services, created, display, None)
+
+    async def _end_display(self, patience: float) -> None:
+        showing = self._showing
+        if showing is not None:
+            await asyncio.wait([showing], timeout=patience)
+            showing.cancel()
+            await asyncio.wait([showing])
+            self._showing = None
+            if not showing.cancelled():
+                showing.result()

@@ -1,0 +1,114 @@
+"""The objects of a stack in the cluster: everything with its label. And its history."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from flota.client.errors import Missing
+from flota.stacks.model import StackState
+from flota.stacks.records import from_config, unpack
+from flota.stacks.translation.names import NAMESPACE
+from flota.v1.stack_records import is_record
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.v1.control_pb2 import ListFilters
+    from flota.v1.objects_pb2 import Service, Task
+    from flota.v1.stack_pb2 import StackRevision, StoredRevision
+
+# The feature level from which the leader deploys stacks.
+_LEVEL = 4
+
+
+@dataclass
+class Inventory(StackState):
+    """The objects of one stack, by name."""
+
+    # The revisions that are listed among the configs, the newest first.
+    revisions: list[StoredRevision] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        """Whether the stack has any object or revision."""
+        return super().__bool__() or bool(self.revisions)
+
+
+class Revision(NamedTuple):
+    """An entry of a stack's history."""
+
+    revision: StackRevision
+    # converged, or why not; empty when nobody waited.
+    outcome: str
+
+
+def of_stack(name: str) -> ListFilters:
+    """The label filter for objects of a stack."""
+    from flota.v1.control_pb2 import ListFilters
+
+    return ListFilters(labels={NAMESPACE: name})
+
+
+async def services_of(session: Session, name: str) -> list[Service]:
+    """The services of a stack."""
+    from flota.v1.control_pb2 import ListServicesRequest
+
+    return list((await session.control.ListServices(ListServicesRequest(filters=of_stack(name)))).services)
+
+
+async def inventory(session: Session, name: str) -> Inventory:
+    """Read all objects of a stack."""
+    from flota.v1.control_pb2 import ListConfigsRequest, ListNetworksRequest, ListSecretsRequest
+
+    mine = of_stack(name)
+    services, networks, secrets, configs = await asyncio.gather(
+        services_of(session, name),
+        session.control.ListNetworks(ListNetworksRequest(filters=mine)),
+        session.control.ListSecrets(ListSecretsRequest(filters=mine)),
+        session.control.ListConfigs(ListConfigsRequest(filters=mine)),
+    )
+    return Inventory(
+        {service.spec.annotations.name: service for service in services},
+        {network.spec.annotations.name: network for network in networks.networks},
+        {secret.spec.annotations.name: secret for secret in secrets.secrets},
+        {config.spec.annotations.name: config for config in configs.configs if not is_record(config)},
+        revisions=sorted(filter(None, map(from_config, configs.configs)), key=lambda each: -each.number),
+    )
+
+
+async def tasks_of(session: Session, service_ids: list[str]) -> list[Task]:
+    """The tasks of some services."""
+    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+
+    if not service_ids:
+        return []
+    request = ListTasksRequest(filters=ListFilters(service_ids=service_ids))
+    return list((await session.control.ListTasks(request)).tasks)
+
+
+async def leader_deploys(session: Session) -> bool:
+    """Whether all managers are new enough to deploy stacks themselves."""
+    from flota.v1.control_pb2 import GetClusterRequest
+
+    return (await session.control.GetCluster(GetClusterRequest())).cluster.feature_level >= _LEVEL
+
+
+async def history(session: Session, name: str) -> list[Revision]:
+    """The revisions of a stack, the newest first."""
+    from flota.v1.stack_pb2 import GetStackRequest
+
+    if await leader_deploys(session):
+        stored = list((await session.control.GetStack(GetStackRequest(name=name, with_revisions=True))).revisions)
+    else:
+        stored = (await inventory(session, name)).revisions
+    return [Revision(revision, each.outcome) for each in stored if (revision := unpack(each.content)) is not None]
+
+
+def find_revision(revisions: Sequence[Revision], stack: str, number: int) -> StackRevision:
+    """Raises Missing, with the numbers that exist."""
+    for each in revisions:
+        if each.revision.revision == number:
+            return each.revision
+    known = ", ".join(str(each.revision.revision) for each in revisions) or "none"
+    raise Missing(f"stack {stack} has no revision {number}; kept are: {known} (flota stack history {stack})")

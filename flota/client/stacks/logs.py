@@ -1,0 +1,63 @@
+"""Follows the logs of a stack whose services come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING
+
+import grpc
+
+from flota.client.logs import LineSink, follow
+from flota.client.stacks.inventory import services_of
+from flota.v1.logs_pb2 import LogOptions, LogSelector
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+
+# Seconds between looks for new services. None of their lines is lost: they are read from the start.
+_POLL_SECONDS = 1.0
+
+
+async def follow_stack(
+    session: Session, name: str, service_ids: Collection[str], options: LogOptions, new_sink: Callable[[], LineSink]
+) -> None:
+    """Follow `service_ids`, and each service that the stack gets later, until all are removed or `options` end it."""
+
+    async def current() -> set[str]:
+        return {service.id for service in await services_of(session, name)}
+
+    async def subscribe(ids: Collection[str], options: LogOptions) -> None:
+        selector = LogSelector(service_ids=ids)
+
+        async def drop_removed() -> bool:
+            selector.service_ids[:] = sorted(set(ids) & await current())
+            return bool(selector.service_ids)
+
+        await follow(session, selector, options, new_sink(), drop_removed)
+
+    from_the_start = copy.deepcopy(options)
+    from_the_start.ClearField("tail")
+    known = set(service_ids)
+    streams = {asyncio.create_task(subscribe(service_ids, options))}
+    try:
+        while streams:
+            ended, _ = await asyncio.wait(streams, timeout=_POLL_SECONDS, return_when=asyncio.FIRST_EXCEPTION)
+            for stream in ended:
+                streams.remove(stream)
+                stream.result()
+            try:
+                new = await current() - known
+            except grpc.aio.AioRpcError as error:
+                # The streams decide when to give up on the managers.
+                if error.code() != grpc.StatusCode.UNAVAILABLE:
+                    raise
+                continue
+            if new:
+                known |= new
+                streams.add(asyncio.create_task(subscribe(new, copy.deepcopy(from_the_start))))
+    finally:
+        for stream in streams:
+            stream.cancel()
+        await asyncio.gather(*streams, return_exceptions=True)

@@ -1,0 +1,94 @@
+"""The options of a deploy, and the receiver of its progress."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from flota.client.stacks.inventory import tasks_of
+from flota.client.waiting import Display, Waiter
+from flota.stacks.changes import goal_of
+from flota.v1.stack_pb2 import StackEvent
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.v1.objects_pb2 import Service
+
+
+@dataclass(frozen=True)
+class Options:
+    """The flags of `stack deploy`."""
+
+    prune: bool = False
+    # always, changed or never
+    resolve_image: str = "always"
+    with_registry_auth: bool = False
+    detach: bool = False
+    # A wait fails after this many seconds without progress; None = never.
+    stall_timeout: float | None = 600.0
+    # For the history: where the stack came from.
+    source: str = ""
+    # The digest of a plan that the user has seen: any other plan is refused.
+    plan_digest: str = ""
+
+
+class Reporter:
+    """Receives the progress of one run. Subclasses override `say`, `warn` and `display`; this class shows nothing."""
+
+    def __init__(self) -> None:
+        # The leader has accepted the run, and goes on without this client.
+        self.accepted = False
+        # The services that are not deployed yet.
+        self.pending: list[str] = []
+        # All changes to services are made, and the run waits for them to converge.
+        self.converging = False
+        self.changed = False
+        # A line for each object that could not be removed.
+        self.not_removed: list[str] = []
+
+    def say(self, text: str) -> None:
+        """A line about a change."""
+
+    def warn(self, text: str) -> None:
+        """A warning."""
+
+    def display(self, several: bool) -> Display | None:
+        """A display for the tasks' progress during a wait, for one or several services; None for a quiet wait."""
+        return None
+
+    def report(self, event: StackEvent) -> Display | None:
+        """Pass on an entry of the run's log. For one that begins a wait, returns its display."""
+        self.changed = self.changed or bool(event.counts_as)
+        match event.kind:
+            case StackEvent.KIND_WARNING:
+                self.warn(event.text)
+            case StackEvent.KIND_NOT_REMOVED:
+                self.not_removed.append(event.text)
+            case StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
+                if (display := self.display(True)) is not None:
+                    self.say(event.text)
+                return display
+            case StackEvent.KIND_WAIT_FOR_CONVERGENCE:
+                self.converging = True
+                return self.display(len(event.waits_for) > 1) if event.waits_for else None
+            case _:
+                self.say(event.text)
+        return None
+
+
+async def wait_for(
+    session: Session,
+    event: StackEvent,
+    services: Sequence[Service],
+    created: Collection[str],
+    display: Display,
+    stall_timeout: float | None,
+) -> None:
+    """Follow the wait that `event` begins. All failures of the services with ids in `created` count, however early."""
+    goals = None
+    if event.kind == StackEvent.KIND_WAIT_FOR_DEPENDENCIES:
+        goals = {id: goal_of(dependency) for id, dependency in event.waits_for.items()}
+    waiter = Waiter(session, services, display, goals=goals, standstill=stall_timeout)
+    waiter.history(await tasks_of(session, [service.id for service in services if service.id not in created]))
+    await waiter.run()

@@ -1,0 +1,115 @@
+"""The calls about stacks. The work is in controllers/stacks/."""
+
+import asyncio
+import copy
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any
+
+from flota.manager.access.permissions import check_stack
+from flota.manager.control.base import ControlBase
+from flota.manager.controllers.stacks import history, lock
+from flota.manager.controllers.stacks.accepting import Submission
+from flota.manager.controllers.stacks.planning import Refusal, first_refusal, make_plan
+from flota.manager.store import WatchClosed, Watcher
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.stacks.changes import deploy_changes
+from flota.v1 import stack_pb2 as api
+
+_Request = api.ApplyStackRequest | api.RollbackStackRequest | api.RemoveStackRequest
+
+
+class _RunStream:
+    """Lets the loss of leadership end a WatchStackRun."""
+
+    def __init__(self, watcher: Watcher) -> None:
+        self._watcher = watcher
+
+    def cut(self, error: FlotaError) -> None:
+        self._watcher.close()
+
+
+class Stacks(ControlBase):
+    """Plan, apply, roll back and remove stacks, and follow their runs."""
+
+    @cached_property
+    def _followers(self) -> lock.Followers:
+        return lock.Followers(self._store, self._clock)
+
+    async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
+        """The lock and the history of a stack; both are empty for an unknown name."""
+        store, name = await self._fresh(), request.name
+        return api.GetStackResponse(
+            locked_by=lock.locked_by(store, name, self._followers, self._clock.now()),
+            running=any(not run.finished for run in store.stack_runs.by("stack", name)),
+            revisions=history.revisions(store, name) if request.with_revisions else (),
+        )
+
+    async def PlanStack(self, request: api.PlanStackRequest, context: Any) -> api.PlanStackResponse:
+        """What a deploy or rollback by this caller would do, or why it would be refused."""
+        with self._operations.begin(current_caller()) as op:
+            planned = await make_plan(self._store, op, request.name, request.input)
+            try:
+                check_stack(op.caller_in(self._store.trial()), request.name)
+            except PermissionDenied as error:
+                refusal: Refusal | None = Refusal("stack", request.name, error)
+            else:
+                refusal = await first_refusal(op, await asyncio.to_thread(deploy_changes, planned.plan, planned.stack))
+        plan = planned.plan
+        shown = (
+            plan if refusal is None else plan.with_refusal(refusal.kind, refusal.name, refusal.reason)
+        ).to_message()
+        shown.warnings.extend(planned.warnings)
+        return api.PlanStackResponse(plan=shown)
+
+    async def ApplyStack(self, request: api.ApplyStackRequest, context: Any) -> api.ApplyStackResponse:
+        """Accept a deploy. Raises OutOfSequence (ask again), or the error of the first change that is refused."""
+        if not request.input.HasField("spec"):
+            raise InvalidArgument("the request has no stack spec")
+        with self._submission("ApplyStack", request) as submission:
+            await submission.deploy(request.input, request.source, request.plan_digest)
+        return api.ApplyStackResponse(run_id=submission.run_id)
+
+    async def RollbackStack(self, request: api.RollbackStackRequest, context: Any) -> api.RollbackStackResponse:
+        """Accept a rollback. Raises like ApplyStack, and NotFound for a revision that is not kept."""
+        given, source = api.DeployInput(revision=request.revision), f"rollback to {request.revision}"
+        with self._submission("RollbackStack", request) as submission:
+            await submission.deploy(given, source, logins=request.registry_auth)
+        return api.RollbackStackResponse(run_id=submission.run_id)
+
+    async def RemoveStack(self, request: api.RemoveStackRequest, context: Any) -> api.RemoveStackResponse:
+        """Accept the removal of a stack. Raises OutOfSequence (ask again), PermissionDenied."""
+        with self._submission("RemoveStack", request) as submission:
+            await submission.remove()
+        return api.RemoveStackResponse(run_id=submission.run_id)
+
+    @contextmanager
+    def _submission(self, call: str, request: _Request) -> Iterator[Submission]:
+        run_id = self._id_for(request)
+        with self._operations.begin(current_caller()) as op:
+            yield Submission(self._store, op, self._followers, call, request.name, run_id, request.options)
+
+    async def WatchStackRun(self, request: api.WatchStackRunRequest, context: Any) -> AsyncIterator[api.StackRun]:
+        """Raises NotFound, Unavailable (leadership is lost)."""
+        await self._store.catch_up()
+        with self._store.watch("stack_run") as changes, self._followers.following(request.run_id):
+            stream, sent = _RunStream(changes), None
+            self._streams.add(stream)
+            try:
+                while sent is None or not sent.finished:
+                    run = self._store.stack_runs.get(request.run_id)
+                    if run is None:
+                        raise NotFound(f"run {request.run_id} not found: flota stack history shows its outcome")
+                    if run is sent:
+                        await changes.next()
+                        continue
+                    sent, shown = run, copy.deepcopy(run)
+                    shown.ClearField("owner")
+                    shown.ClearField("address")
+                    yield shown
+            except WatchClosed:
+                raise Unavailable("this manager does not lead any longer: open the watch again") from None
+            finally:
+                self._streams.discard(stream)

@@ -1,0 +1,6 @@
+"""Stacks on the leader.
+
+`planning` makes a plan and tries it on a trial transaction; `accepting` stores its changes as a run; `loop` starts a
+`runner` for every unfinished run, also after a change of leader. `writes` applies one change through `operations/`,
+`waits` follows services and tasks, `lock` and `history` keep the deploy lock and the revisions.
+"""

@@ -1,0 +1,176 @@
+"""Accepts a deploy, a rollback or a removal: whole, or not at all.
+
+The changes are stored in batches first. One last transaction creates the run that refers to them, if the stack is still
+as it was planned. Batches without a run have no effect, and the loop removes them.
+"""
+
+import asyncio
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from flota.manager.access.owners import owner_of
+from flota.manager.access.permissions import check_stack
+from flota.manager.controllers.stacks import lock
+from flota.manager.controllers.stacks.planning import first_refusal, make_plan, state_of, versions_of
+from flota.manager.operations import Operation
+from flota.manager.operations.operation import commit
+from flota.manager.store import Store, Transaction
+from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, OutOfSequence, Unavailable
+from flota.stacks import records
+from flota.stacks.changes import add_fingerprints, deploy_changes, not_deployed, removal_changes, service_names
+from flota.stacks.errors import one_line
+from flota.stacks.model import StackState
+from flota.v1.stack_pb2 import DeployInput, RunOptions, Stack, StackBatch, StackChange, StackEvent, StackRun
+
+# The limit of a batch, unless one change alone is larger; a Raft entry may have 1.5 MB.
+_BATCH_BYTES = 1 << 20
+_LONGEST_TEXT = 1000
+
+
+@dataclass
+class Submission:
+    """One request for a run. Its methods raise OutOfSequence when the caller should wait and ask again."""
+
+    store: Store
+    op: Operation
+    followers: lock.Followers
+    # The RPC's name, for the audit log.
+    call: str
+    name: str
+    run_id: str
+    options: RunOptions
+
+    async def deploy(
+        self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
+    ) -> None:
+        """Accept a deploy or a rollback."""
+        run = await self._new_run()
+        if run is None:
+            return
+        planned = await make_plan(self.store, self.op, self.name, given, logins)
+        if plan_digest and plan_digest != planned.plan.digest:
+            raise FailedPrecondition(f"the plan has changed since it was shown; {self._nothing_changed}")
+
+        def work() -> list[StackChange]:
+            made = deploy_changes(
+                planned.plan,
+                planned.stack,
+                detach=self.options.detach,
+                source=_text(source),
+                deployed_by=run.started_by,
+            )
+            add_fingerprints(made)
+            return made
+
+        run.events.extend(StackEvent(kind=StackEvent.KIND_WARNING, text=text) for text in planned.warnings)
+        await self._accept(run, planned.state, await asyncio.to_thread(work))
+
+    async def remove(self) -> None:
+        """Accept the removal of the stack."""
+        if not self.name:
+            raise InvalidArgument("no stack is named")
+        run = await self._new_run()
+        if run is not None:
+            state = state_of(self.store, self.name)
+            await self._accept(run, state, removal_changes(state, self.options.detach))
+
+    @property
+    def _nothing_changed(self) -> str:
+        return f"nothing of stack {self.name} was changed"
+
+    async def _new_run(self) -> StackRun | None:
+        """None if an earlier attempt of this request was accepted."""
+        tx = await self.op.trial()
+        if tx.stack_runs.get(self.run_id) is not None:
+            return None
+        tx.check_level("a stack that the managers deploy", 4)
+        self._check_turn(tx)
+        caller = self.op.caller_in(tx)
+        run = StackRun(id=self.run_id, stack=self.name, owner=owner_of(caller), address=caller.address, exclusive=True)
+        run.started_by = caller.user or _text(self.options.client) or "root"
+        if self.options.HasField("stall_timeout"):
+            run.stall_timeout.CopyFrom(self.options.stall_timeout)
+        return run
+
+    def _check_turn(self, tx: Transaction) -> None:
+        check_stack(self.op.caller_in(tx), self.name)
+        if holder := lock.locked_by(tx, self.name, self.followers, self.op.now()):
+            raise OutOfSequence(f"{holder} is deploying stack {self.name}")
+
+    async def _accept(self, run: StackRun, state: StackState, changes: Sequence[StackChange]) -> None:
+        if (refusal := await first_refusal(self.op, changes)) is not None:
+            self._check_unchanged(await self.op.trial(), state)
+            raise type(refusal.error)(f"{refusal.kind} {refusal.name}: {refusal.reason}; {self._nothing_changed}")
+        run.pending_services.extend(service_names(changes))
+        try:
+            for part in _in_batches(changes):
+                batch = StackBatch(id=self.op.new_id(), run_id=run.id, changes=part)
+                run.batch_ids.append(batch.id)
+                await commit(self.store, partial(Transaction.create, thing=batch))
+            if await self.op.commit(lambda tx: self._begin(tx, copy.deepcopy(run), state)):
+                return
+        except Unavailable:
+            # The run may have been created.
+            raise
+        except FlotaError:
+            await self._discard(run.batch_ids)
+            raise
+        await self._discard(run.batch_ids)
+
+    def _check_unchanged(self, tx: Transaction, state: StackState) -> None:
+        if tx.stack_runs.get(self.run_id) is None and versions_of(state_of(tx, self.name)) != versions_of(state):
+            raise OutOfSequence(f"stack {self.name} was changed while the plan was made")
+
+    def _begin(self, tx: Transaction, run: StackRun, state: StackState) -> bool:
+        """Create the run; False if another attempt of this request has done so."""
+        if tx.stack_runs.get(run.id) is not None:
+            return False
+        self.op.record(self.call, self.name)
+        self._check_turn(tx)
+        self._check_unchanged(tx, state)
+        for id in run.batch_ids:
+            if (batch := tx.stack_batches.get(id)) is None:
+                raise OutOfSequence(f"the plan of stack {self.name} has expired")
+            tx.require(batch)
+        if (abandoned := lock.exclusive_run(tx, self.name)) is not None:
+            abandoned = copy.deepcopy(abandoned)
+            left = f"; {not_deployed(abandoned.pending_services)}" if abandoned.pending_services else ""
+            lock.finish(tx, abandoned, f"{run.started_by} took over stack {self.name} while this run was waiting{left}")
+            tx.update(abandoned)
+        if lock.older_clients_lock(tx, self.name) is not None:
+            lease = records.LEASE_SECONDS
+            run.events.add(text=f"Nothing was heard of that deploy for {lease:g} seconds: going on without it")
+        lock.hold(tx, run, self.op.now())
+        stored = tx.stacks.by_name(self.name)
+        stack = Stack(id=self.op.new_id(), name=self.name) if stored is None else copy.deepcopy(stored)
+        stack.run_id = run.id
+        (tx.create if stored is None else tx.update)(stack)
+        tx.create(run)
+        return True
+
+    async def _discard(self, batch_ids: Sequence[str]) -> None:
+        def change(tx: Transaction) -> None:
+            for batch in filter(None, map(tx.stack_batches.get, batch_ids)):
+                tx.remove(batch)
+
+        with suppress(FlotaError):
+            await commit(self.store, change)
+
+
+def _in_batches(changes: Sequence[StackChange]) -> Iterator[list[StackChange]]:
+    batch: list[StackChange] = []
+    size = 0
+    for change in changes:
+        if batch and size + change.ByteSize() > _BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(change)
+        size += change.ByteSize()
+    yield batch
+
+
+def _text(given: str) -> str:
+    return one_line(given[:_LONGEST_TEXT])

@@ -1,0 +1,115 @@
+"""One exclusive run of a stack at a time.
+
+The Stack object decides between runs. Older clients know only a lock in a config, STACK.deploying: an exclusive run
+holds that one too, and respects it when such a client holds it.
+"""
+
+import copy
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from flota.manager.clock import Clock, seconds
+from flota.manager.store import Store, Transaction
+from flota.stacks.records import BEAT, HOLDER, LEASE_SECONDS, TURN, record_name
+from flota.stacks.translation.names import NAMESPACE
+from flota.v1.objects_pb2 import Config
+from flota.v1.stack_pb2 import StackRun
+from flota.v1.stack_records import RECORD
+
+_RUN = "flota.stack.run"
+# Seconds for which a run counts as followed after its client has gone: time to reconnect to a new leader.
+_RECONNECT_SECONDS = 5.0
+
+
+class Followers:
+    """Which runs a client is following. A run that waits and is not followed yields to the next one."""
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        self._store, self._clock = store, clock
+        self._open: Counter[str] = Counter()
+        self._last_seen: dict[str, float] = {}
+
+    @contextmanager
+    def following(self, run_id: str) -> Iterator[None]:
+        self._open[run_id] += 1
+        try:
+            yield
+        finally:
+            self._open -= Counter([run_id])
+            self._seen(run_id)
+
+    def is_followed(self, run_id: str) -> bool:
+        if run_id not in self._last_seen:
+            # Its client may be on the way from the former leader.
+            self._seen(run_id)
+        return run_id in self._open or self._clock.now() < self._last_seen[run_id] + _RECONNECT_SECONDS
+
+    def _seen(self, run_id: str) -> None:
+        self._last_seen = {id: at for id, at in self._last_seen.items() if self._store.stack_runs.get(id) is not None}
+        self._last_seen[run_id] = self._clock.now()
+
+
+def exclusive_run(tables: Store | Transaction, name: str) -> StackRun | None:
+    stack = tables.stacks.by_name(name)
+    run = tables.stack_runs.get(stack.run_id) if stack is not None else None
+    return run if run is not None and run.exclusive else None
+
+
+def locked_by(tables: Store | Transaction, name: str, followers: Followers, now: float) -> str:
+    """Who a new run of the stack has to wait for; empty = nobody."""
+    run = exclusive_run(tables, name)
+    if run is not None and (not run.waiting or followers.is_followed(run.id)):
+        return run.started_by
+    config = older_clients_lock(tables, name)
+    if config is not None and now < seconds(config.meta.updated_at) + LEASE_SECONDS:
+        return holder_of(config)
+    return ""
+
+
+def older_clients_lock(tables: Store | Transaction, name: str) -> Config | None:
+    config = _lock(tables, name)
+    return config if config is not None and _RUN not in config.spec.annotations.labels else None
+
+
+def holder_of(config: Config) -> str:
+    return config.spec.annotations.labels.get(HOLDER) or "another user"
+
+
+def _lock(tables: Store | Transaction, name: str) -> Config | None:
+    config = tables.configs.by_name(record_name(name, "deploying"))
+    if config is None:
+        return None
+    labels = config.spec.annotations.labels
+    return config if labels.get(RECORD) == TURN and labels.get(NAMESPACE, name) == name else None
+
+
+def hold(tx: Transaction, run: StackRun, now: float) -> None:
+    """Take or renew the lock for `run`."""
+    name, held = record_name(run.stack, "deploying"), _lock(tx, run.stack)
+    if held is None and tx.configs.by_name(name) is not None:
+        # A user's own config has the name, so no older client can deploy this stack either.
+        return
+    config = Config(id=run.id) if held is None else copy.deepcopy(held)
+    config.spec.annotations.name, config.spec.data = name, b"turn"
+    config.spec.annotations.labels.update(
+        {NAMESPACE: run.stack, RECORD: TURN, HOLDER: run.started_by, _RUN: run.id, BEAT: f"{now:.3f}"}
+    )
+    (tx.create if held is None else tx.update)(config)
+
+
+def release(tx: Transaction, run: StackRun) -> None:
+    """Let the next run begin; changes `run`."""
+    run.exclusive = False
+    held = _lock(tx, run.stack)
+    if held is not None and held.spec.annotations.labels.get(_RUN) == run.id:
+        tx.remove(held)
+
+
+def finish(tx: Transaction, run: StackRun, failure: str = "") -> None:
+    """End `run`, which is changed, and drop the changes that it has left."""
+    release(tx, run)
+    for batch in filter(None, map(tx.stack_batches.get, run.batch_ids)):
+        tx.remove(batch)
+    del run.batch_ids[:]
+    run.finished, run.waiting, run.failure = True, False, failure

@@ -1,0 +1,116 @@
+"""The leader's loop for stacks: starts a runner for each unfinished run, adopts old revisions, removes leftovers."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+
+from flota.base.background import TaskGroup
+from flota.manager.clock import seconds
+from flota.manager.controllers.stacks import history
+from flota.manager.controllers.stacks.runner import Runner
+from flota.manager.operations import Operations
+from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, StoreError, Transaction
+from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.rpc.errors import FlotaError
+from flota.stacks.records import OUTCOME, REVISION, from_config
+from flota.v1.ids import new_id
+from flota.v1.objects_pb2 import Cluster, Config, Service
+from flota.v1.stack_pb2 import StackBatch, StackRun
+from flota.v1.stack_records import RECORD
+
+_LEVEL = 4
+# Seconds for which a finished run, or a batch without a run, is kept. An older client gets as long to add the outcome
+# to its revision, which it can do only while that is a config.
+KEEP_SECONDS = 600.0
+
+
+class StackController(WatchLoop):
+    """`warnings` gives the warnings about a stored service."""
+
+    name = "stacks"
+    kinds = ("stack_run", "stack_batch", "config", "cluster")
+
+    def __init__(self, operations: Operations, warnings: Callable[[Service], list[str]]) -> None:
+        super().__init__(operations.store, operations.clock)
+        self._operations, self._warnings = operations, warnings
+        self._runners: dict[str, asyncio.Task[None]] = {}
+        self._changed = True
+        self._next_expiry: float | None = None
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        async with TaskGroup() as self._group:
+            await super().run()
+
+    def _begin(self) -> Iterator[None]:
+        self._changed = True
+        yield
+
+    def _note(self, events: Iterable[Event]) -> None:
+        self._changed = self._changed or any(map(_matters, events))
+
+    def _is_due(self) -> bool:
+        return self._changed or (self._next_expiry is not None and self._next_expiry <= self._clock.now())
+
+    def _wake_at(self) -> float | None:
+        return self._next_expiry
+
+    async def _round(self) -> float:
+        self._changed, self._next_expiry = False, None
+        self._runners = {id: task for id, task in self._runners.items() if not task.done()}
+        for run in self._store.stack_runs:
+            if not run.finished and run.id not in self._runners:
+                runner = Runner(self._operations, self._warnings, run.id)
+                self._runners[run.id] = self._group.create_task(runner.run(), name=f"stack {run.stack}")
+        try:
+            await self._adopt()
+            await self._remove_expired()
+        except (StoreError, FlotaError):
+            self._changed = True
+            return RETRY_DELAY
+        return 0.0
+
+    def _has_expired(self, thing: Config | StackRun | StackBatch) -> bool:
+        """If it has not, the loop wakes up when it does."""
+        at = seconds(thing.meta.updated_at) + KEEP_SECONDS
+        if at > self._clock.now():
+            self._next_expiry = min(at, self._next_expiry or at)
+            return False
+        return True
+
+    async def _adopt(self) -> None:
+        if self._store.cluster is None or self._store.cluster.feature_level < _LEVEL:
+            return
+        for config in self._store.configs:
+            if from_config(config) and (OUTCOME in config.spec.annotations.labels or self._has_expired(config)):
+                stack_id = new_id(self._operations.rng)
+                await self._store.update(partial(history.adopt, config_id=config.id, stack_id=stack_id))
+
+    async def _remove_expired(self) -> None:
+        store = self._store
+        in_use = {id for run in store.stack_runs for id in run.batch_ids}
+        batches = [each.id for each in store.stack_batches if each.id not in in_use and self._has_expired(each)]
+        runs = [each.id for each in store.stack_runs if each.finished and self._has_expired(each)]
+
+        def change(tx: Transaction) -> None:
+            # The removal of a run is an event, so another round follows for the rest.
+            for batch in filter(None, map(tx.stack_batches.get, batches[:MAX_CHANGES_PER_TRANSACTION])):
+                if (run := tx.stack_runs.get(batch.run_id)) is None or batch.id not in run.batch_ids:
+                    tx.remove(batch)
+            for run in filter(None, map(tx.stack_runs.get, runs[:MAX_CHANGES_PER_TRANSACTION])):
+                tx.remove(run)
+                stack = tx.stacks.by_name(run.stack)
+                if stack is not None and stack.run_id == run.id and not tx.stack_revisions.by("stack", run.stack):
+                    tx.remove(stack)
+
+        if batches or runs:
+            await store.update(change)
+
+
+def _matters(event: Event) -> bool:
+    thing, old = event.object, event.old
+    if isinstance(thing, Config):
+        return thing.spec.annotations.labels.get(RECORD) == REVISION
+    if isinstance(thing, Cluster):
+        return not isinstance(old, Cluster) or old.feature_level != thing.feature_level
+    return not isinstance(thing, StackRun) or old is None or thing.finished

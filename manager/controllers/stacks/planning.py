@@ -1,0 +1,196 @@
+"""Plans a deploy from the store's state, and tries its changes with the caller's rights."""
+
+import asyncio
+import hmac
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar
+
+from flota.manager.access.permissions import may_read_secret
+from flota.manager.controllers.stacks.history import revisions
+from flota.manager.controllers.stacks.writes import write
+from flota.manager.operations import Operation
+from flota.manager.operations.rules import check_network, check_service
+from flota.manager.store import Store, Transaction
+from flota.rpc.auth.callers import Caller
+from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.specs.errors import BadValue
+from flota.stacks.changes import WRITES, with_hint
+from flota.stacks.fingerprint import LABEL
+from flota.stacks.model import Stack, StackState
+from flota.stacks.plan import Plan, plan
+from flota.stacks.records import stack_of, unpack
+from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
+from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from flota.v1.specs_pb2 import SecretSpec
+from flota.v1.stack_pb2 import DeployInput, StackChange
+from flota.v1.stack_records import is_record
+from flota.v1.task_states import is_wanted
+
+M = TypeVar("M", Service, Network, Secret, Config)
+_RESOLVE_IMAGE = ("always", "changed", "never")
+# Objects in one stack: the log of its run must fit in a Raft entry.
+MAX_OBJECTS = 2000
+
+
+@dataclass(frozen=True)
+class Planned:
+    """A plan, and what it was made from."""
+
+    stack: Stack
+    state: StackState
+    plan: Plan
+    warnings: list[str]
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """The first change that the managers refuse."""
+
+    kind: str
+    name: str
+    error: FlotaError
+
+    @property
+    def reason(self) -> str:
+        return with_hint(self.kind, self.name, str(self.error))
+
+
+def state_of(tables: Store | Transaction, name: str) -> StackState:
+    """The objects that have the stack's label."""
+
+    def own(things: Iterable[M]) -> dict[str, M]:
+        return {
+            each.spec.annotations.name: each for each in things if each.spec.annotations.labels.get(NAMESPACE) == name
+        }
+
+    configs = own(config for config in tables.configs if not is_record(config))
+    return StackState(own(tables.services), own(tables.networks), own(tables.secrets), configs)
+
+
+def versions_of(state: StackState) -> set[tuple[str, int]]:
+    """Differs between two states if they may lead to different plans."""
+    files: list[Secret | Config] = [*state.secrets.values(), *state.configs.values()]
+    return {
+        *((each.id, each.spec_version.index) for each in state.services.values()),
+        *((each.id, 0) for each in state.networks.values()),
+        *((each.id, each.meta.version.index) for each in files),
+    }
+
+
+async def make_plan(
+    store: Store, op: Operation, name: str, given: DeployInput, logins: Mapping[str, str] | None = None
+) -> Planned:
+    """`logins` are the registry credentials of a rollback, by service. Raises InvalidArgument, NotFound."""
+    resolve_image = given.resolve_image or "always"
+    if resolve_image not in _RESOLVE_IMAGE:
+        raise InvalidArgument.of("resolve_image", resolve_image, f"allowed are {', '.join(_RESOLVE_IMAGE)}")
+    tx = await op.trial()
+    rollback = given.WhichOneof("desired") == "revision"
+    if rollback:
+        stack, warnings = await _from_revision(store, op, name, given.revision, logins or {})
+    elif given.HasField("spec"):
+        stack, warnings = Stack.from_message(name, given.spec), []
+    else:
+        raise InvalidArgument("the request has neither a stack spec nor a revision")
+    # Work that grows with the stack runs in a thread: this one carries Raft's heartbeats.
+    await asyncio.to_thread(_check, stack)
+    state = state_of(store, name)
+    secrets, unreadable = _as_seen_by(op.caller_in(tx), state.secrets)
+    for spec in stack.secrets:
+        if (secret := spec.annotations.name) in unreadable:
+            warnings.append(f"the content of secret {secret} is not compared with the file: your role may not read it")
+
+    def same_secret(stored: Secret, spec: SecretSpec) -> bool:
+        return stored.spec.annotations.name in unreadable or hmac.compare_digest(stored.spec.data, spec.data)
+
+    tasks = {key: store.tasks.by("service", service.id) for key, service in state.services.items()}
+    seen = replace(state, secrets=secrets, all_networks={network.id: network for network in store.networks})
+
+    def work() -> Plan:
+        seen.tasks = {key: sum(map(is_wanted, own)) for key, own in tasks.items()}
+        prune = given.prune or rollback
+        return plan(
+            stack, seen, prune=prune, keep_objects=rollback, resolve_image=resolve_image, same_secret=same_secret
+        )
+
+    return Planned(stack, state, await asyncio.to_thread(work), warnings)
+
+
+async def _from_revision(
+    store: Store, op: Operation, name: str, number: int, logins: Mapping[str, str]
+) -> tuple[Stack, list[str]]:
+    stored = next((each for each in revisions(store, name) if each.number == number), None)
+    revision = await asyncio.to_thread(unpack, stored.content) if stored is not None else None
+    if revision is None:
+        raise NotFound(f"stack {name} has no revision {number} (flota stack history {name})")
+    stack = stack_of(name, revision)
+    running = {}
+    for spec in stack.services:
+        spec.task.container.registry_auth = logins.get(spec.annotations.name, "")
+        service = store.services.by_name(spec.annotations.name)
+        if service is not None and service.spec.annotations.labels.get(IMAGE) == spec.task.container.image:
+            running[spec.annotations.name] = service.spec
+    return stack, await op.pin_images(stack.services, fallback=running)
+
+
+def _as_seen_by(caller: Caller, secrets: Mapping[str, Secret]) -> tuple[dict[str, Secret], set[str]]:
+    """The secrets without content and fingerprint where the caller may not read them, and the names of those."""
+    seen, unreadable = dict(secrets), set()
+    for name, secret in secrets.items():
+        if not may_read_secret(caller, secret):
+            unreadable.add(name)
+            spec = SecretSpec(annotations=secret.spec.annotations, template_driver=secret.spec.template_driver)
+            spec.annotations.labels.pop(LABEL, None)
+            seen[name] = Secret(id=secret.id, meta=secret.meta, spec=spec)
+    return seen, unreadable
+
+
+def check_name(name: str) -> None:
+    """Raises InvalidArgument."""
+    try:
+        check_stack_name(name)
+    except BadValue as error:
+        raise InvalidArgument(error.of("stack name")) from None
+
+
+def _check(stack: Stack) -> None:
+    """The checks without which no plan can be made. Raises InvalidArgument."""
+    check_name(stack.name)
+    count = len(stack.services) + len(stack.networks) + len(stack.secrets) + len(stack.configs)
+    if count > MAX_OBJECTS:
+        raise InvalidArgument(f"stack {stack.name} has {count:,} objects: at most {MAX_OBJECTS:,} are allowed")
+    for kind, check in (("service", check_service), ("network", check_network), ("secret", None), ("config", None)):
+        specs = getattr(stack, f"{kind}s")
+        names = Counter(spec.annotations.name for spec in specs)
+        for spec in specs:
+            name = spec.annotations.name
+            if not name or names[name] > 1:
+                raise InvalidArgument.of(f"{kind} name", name, "each one in a stack needs a name of its own")
+            if spec.annotations.labels.get(NAMESPACE) != stack.name:
+                raise InvalidArgument(f"{kind} {name}: it needs the label {NAMESPACE}={stack.name}")
+            try:
+                if check is not None:
+                    check(spec)
+            except FlotaError as error:
+                raise type(error)(f"{kind} {name}: {error}") from None
+
+
+async def first_refusal(op: Operation, changes: Sequence[StackChange]) -> Refusal | None:
+    """Make the changes on a transaction that is never committed."""
+    tx = await op.trial()
+    for change in changes:
+        if change.action not in WRITES:
+            continue
+        try:
+            await op.attempt(tx, partial(write, op=op, change=change))
+        except Unavailable:
+            raise
+        except FlotaError as error:
+            # Whether an object is still in use shows only when its turn comes.
+            if not change.may_fail or isinstance(error, PermissionDenied):
+                return Refusal(change.kind, change.name, error)
+        await asyncio.sleep(0)
+    return None

@@ -1,0 +1,60 @@
+"""Applies one change of a plan through `operations/`: on a trial transaction first, and later for real."""
+
+import copy
+
+from flota.manager.operations import Operation, files, networks, services
+from flota.manager.store import Transaction
+from flota.rpc.errors import InvalidArgument, NotFound
+from flota.stacks.changes import CREATE, REMOVE, UPDATE
+from flota.v1.objects_pb2 import Service
+from flota.v1.stack_pb2 import StackChange
+
+
+def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None:
+    """Returns the service that was created or updated. Raises what the operation raises."""
+    if change.action == REMOVE:
+        remove(tx, op, change.kind, change.object_id)
+        return None
+    updates = change.action == UPDATE
+    match change.WhichOneof("content"):
+        case "service" if updates:
+            return _update_service(tx, op, change)
+        case "service":
+            return services.create_service(tx, op, change.service)
+        case "network" if change.action == CREATE:
+            networks.create_network(tx, op, change.network)
+        case "secret" if updates:
+            files.relabel_file(tx, op, files.SECRET, change.object_id, change.secret)
+        case "secret":
+            files.create_file(tx, op, files.SECRET, change.secret)
+        case "config" if updates:
+            files.relabel_file(tx, op, files.CONFIG, change.object_id, change.config)
+        case "config":
+            files.create_file(tx, op, files.CONFIG, change.config)
+        case _:
+            raise InvalidArgument(
+                f"this manager does not know the change of {change.kind} {change.name}: upgrade flota"
+            )
+    return None
+
+
+def _update_service(tx: Transaction, op: Operation, change: StackChange) -> Service:
+    stored = tx.services.get(change.object_id)
+    if stored is None:
+        raise NotFound("it was removed during the deploy")
+    spec = copy.deepcopy(change.service)
+    # Undoing a `service update --force` that came after the plan would restart the tasks once more.
+    spec.task.force_update = stored.spec.task.force_update
+    return services.update_service(tx, op, stored.id, spec)
+
+
+def remove(tx: Transaction, op: Operation, kind: str, id: str) -> None:
+    """Remove an object, unless it is gone already."""
+    if kind == "service" and tx.services.get(id) is not None:
+        services.remove_service(tx, op, id)
+    elif kind == "network" and tx.networks.get(id) is not None:
+        networks.remove_network(tx, op, id)
+    elif kind == "secret" and tx.secrets.get(id) is not None:
+        files.remove_file(tx, op, files.SECRET, id)
+    elif kind == "config" and tx.configs.get(id) is not None:
+        files.remove_file(tx, op, files.CONFIG, id)

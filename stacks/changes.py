@@ -1,0 +1,201 @@
+"""Turns a plan into the changes that execute it, in their order, with the lines that the user sees. Pure.
+
+The leader executes them (manager/controllers/stacks/); below feature level 4 the client does (client/stacks/direct.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from flota.specs.convergence import Goal
+from flota.stacks.fingerprint import LABEL, fingerprint
+from flota.stacks.model import Stack, StackState
+from flota.stacks.plan import Plan, Step
+from flota.stacks.records import MOST_BYTES, pack, without_credentials
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.stack_pb2 import StackChange, StackEvent, StackRevision
+from flota.v1.types_pb2 import Dependency
+
+CREATE, UPDATE, REMOVE = StackChange.ACTION_CREATE, StackChange.ACTION_UPDATE, StackChange.ACTION_REMOVE
+WRITES = (CREATE, UPDATE, REMOVE)
+# How changes count in a revision's summary. Pruned objects are removed after the revision is recorded.
+ROTATED, PRUNED = "secret rotated", "object pruned"
+GOALS = {
+    Dependency.CONDITION_STARTED: Goal.STARTED,
+    Dependency.CONDITION_HEALTHY: Goal.HEALTHY,
+    Dependency.CONDITION_COMPLETED: Goal.COMPLETED,
+}
+_GOAL_WORDS = {Goal.STARTED: "has started", Goal.HEALTHY: "is healthy", Goal.COMPLETED: "is complete"}
+# Room for the fields that a revision gets when it is recorded.
+_REVISION_HEAD = 1024
+
+
+def deploy_changes(
+    plan: Plan, stack: Stack, *, detach: bool = True, source: str = "", deployed_by: str = ""
+) -> list[StackChange]:
+    """The changes of a deploy; `plan` was made from `stack`."""
+    removed = [step for step in plan.steps if step.action == "remove"]
+    changes = [_removal(step, "service removed") for step in removed if step.kind == "service"]
+    removed_services = [change.object_id for change in changes]
+    for step in plan.steps:
+        if step.kind != "service" and step.spec is not None and step.action != "same":
+            changes.append(_object_change(step))
+    by_name = {step.name: step for step in plan.steps if step.kind == "service"}
+    services = [by_name[spec.annotations.name] for spec in stack.services]
+    changes += _service_changes(services, detach)
+    revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
+    revision.services.extend(without_credentials(step.spec for step in services if isinstance(step.spec, ServiceSpec)))
+    record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
+    if len(record.revision) + _REVISION_HEAD >= MOST_BYTES:
+        record.ClearField("revision")
+        changes.append(
+            _warning(f"stack {plan.stack} is too large for its history: this deploy cannot be rolled back to")
+        )
+    changes.append(record)
+    if not detach:
+        changes.append(StackChange(action=StackChange.ACTION_WAIT_FOR_CONVERGENCE))
+    changes += _object_removals(removed, removed_services, True, PRUNED)
+    changes.append(StackChange(action=StackChange.ACTION_TRIM_HISTORY))
+    return changes
+
+
+def removal_changes(there: StackState, detach: bool) -> list[StackChange]:
+    """The changes that remove a stack. Detached, they wait only until tasks have stopped, which networks need."""
+    steps = [
+        Step(kind, name, "remove", object_id=thing.id)
+        for kind in ("service", "secret", "config", "network")
+        for name, thing in sorted(getattr(there, f"{kind}s").items())
+    ]
+    changes = [_removal(step, "", may_fail=True) for step in steps if step.kind == "service"]
+    changes += _object_removals(steps, [change.object_id for change in changes], detach, "")
+    return [*changes, StackChange(action=StackChange.ACTION_REMOVE_HISTORY)]
+
+
+def add_fingerprints(changes: Iterable[StackChange]) -> None:
+    """Label new secrets with a fingerprint, by which clients that cannot read them detect a new content. Slow."""
+    for change in changes:
+        if change.action == CREATE and change.kind == "secret":
+            change.secret.annotations.labels[LABEL] = fingerprint(change.secret.data)
+
+
+def _write(action: StackChange.Action.ValueType, step: Step, message: str, counts_as: str) -> StackChange:
+    assert step.spec is not None
+    content: dict[str, Any] = {step.kind: step.spec}
+    return StackChange(
+        action=action,
+        kind=step.kind,
+        name=step.spec.annotations.name,
+        object_id=step.object_id,
+        message=message,
+        counts_as=f"{step.kind} {counts_as}",
+        **content,
+    )
+
+
+def _object_change(step: Step) -> StackChange:
+    assert step.spec is not None
+    kind, name = step.kind, step.spec.annotations.name
+    if step.action == "keep":
+        return _warning(
+            f"network {name} {step.note.removeprefix('it ')}: networks do not change "
+            "(remove the stack, then deploy it anew)"
+        )
+    if step.object_id:
+        return _write(UPDATE, step, f"Updating {kind} {name}: its labels", "changed")
+    if step.action == "change":
+        return _write(CREATE, step, f"Creating {kind} {name}: {step.name} has another content now", "rotated")
+    return _write(CREATE, step, f"Creating {kind} {name}", "created")
+
+
+def _service_changes(steps: Sequence[Step], detach: bool) -> Iterator[StackChange]:
+    earlier: set[str] = set()
+    for step in steps:
+        assert isinstance(step.spec, ServiceSpec)
+        if step.object_id:
+            # Also when the specs are equal: the update resumes a paused one, or brings new registry credentials.
+            yield _write(UPDATE, step, f"Updating service {step.name} (id: {step.object_id})", "changed")
+        else:
+            dependencies = [each for each in step.spec.depends_on if each.service in earlier]
+            if dependencies and not detach:
+                conditions = ", ".join(f"{each.service} {_GOAL_WORDS[goal_of(each)]}" for each in dependencies)
+                yield StackChange(
+                    action=StackChange.ACTION_WAIT_FOR_DEPENDENCIES,
+                    name=step.name,
+                    dependencies=dependencies,
+                    message=f"Waiting until {conditions}, for {step.name}",
+                )
+            yield _write(CREATE, step, f"Creating service {step.name}", "created")
+        earlier.add(step.name)
+
+
+def _object_removals(
+    steps: Sequence[Step], service_ids: Sequence[str], stopped_is_enough: bool, counts_as: str
+) -> Iterator[StackChange]:
+    """Secrets and configs first; networks only once the tasks of the removed services are gone."""
+    yield from (_removal(step, counts_as, may_fail=True) for step in steps if step.kind in ("secret", "config"))
+    networks = [step for step in steps if step.kind == "network"]
+    if service_ids and (networks or not stopped_is_enough):
+        yield StackChange(
+            action=StackChange.ACTION_WAIT_FOR_TASKS, service_ids=service_ids, stopped_is_enough=stopped_is_enough
+        )
+    yield from (_removal(step, counts_as, may_fail=True) for step in networks)
+
+
+def _removal(step: Step, counts_as: str, may_fail: bool = False) -> StackChange:
+    return StackChange(
+        action=REMOVE,
+        kind=step.kind,
+        name=step.name,
+        object_id=step.object_id,
+        message=f"Removing {step.kind} {step.name}",
+        counts_as=counts_as,
+        may_fail=may_fail,
+    )
+
+
+def _warning(text: str) -> StackChange:
+    return StackChange(action=StackChange.ACTION_WARN, message=text)
+
+
+def goal_of(dependency: Dependency) -> Goal:
+    """The state of the other service that a dependency waits for."""
+    return GOALS.get(dependency.condition, Goal.STARTED)
+
+
+def service_names(changes: Iterable[StackChange]) -> list[str]:
+    """The services that the changes create or update."""
+    return [change.name for change in changes if change.HasField("service")]
+
+
+def event_of(change: StackChange, changed: bool = True) -> StackEvent:
+    """The log entry for an executed change. `changed` is False for an update that left a service as it was."""
+    if change.action == StackChange.ACTION_WARN:
+        return StackEvent(kind=StackEvent.KIND_WARNING, text=change.message)
+    if not changed:
+        return StackEvent(text=f"Service {change.name} is unchanged")
+    return StackEvent(text=change.message, counts_as=change.counts_as)
+
+
+def dependency_event(change: StackChange, service_ids: Mapping[str, str]) -> StackEvent:
+    """The log entry that begins a wait for dependencies; `service_ids` are by name."""
+    waits_for = {service_ids[each.service]: each for each in change.dependencies}
+    return StackEvent(kind=StackEvent.KIND_WAIT_FOR_DEPENDENCIES, text=change.message, waits_for=waits_for)
+
+
+def convergence_event(services: Iterable[Service]) -> StackEvent:
+    """The log entry that begins the wait for convergence."""
+    waits_for = {service.id: Dependency(service=service.spec.annotations.name) for service in services}
+    return StackEvent(kind=StackEvent.KIND_WAIT_FOR_CONVERGENCE, waits_for=waits_for)
+
+
+def not_deployed(names: Sequence[str]) -> str:
+    """web, db are not deployed"""
+    return f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} not deployed"
+
+
+def with_hint(kind: str, name: str, reason: str) -> str:
+    """The reason for a refusal, with advice when the name of a network, secret or config is taken."""
+    taken = kind != "service" and reason.startswith(f"{kind} name {name!r} is taken by ")
+    return f"{reason} (external: true in the file uses it)" if taken else reason

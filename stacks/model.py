@@ -1,0 +1,67 @@
+"""The desired and the existing objects of a stack. Managers import this too, so it needs no Compose parser."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from flota.v1.stack_pb2 import StackSpec
+
+if TYPE_CHECKING:
+    from flota.stacks.translation.builds import Build
+
+
+@dataclass
+class Stack:
+    """The desired objects of a stack.
+
+    Services are in the order of their deployment; all names are those in the cluster.
+    """
+
+    name: str
+    services: list[ServiceSpec] = field(default_factory=list)
+    networks: list[NetworkSpec] = field(default_factory=list)
+    secrets: list[SecretSpec] = field(default_factory=list)
+    configs: list[ConfigSpec] = field(default_factory=list)
+    # Objects that must exist already: (network, secret or config; name).
+    external: list[tuple[str, str]] = field(default_factory=list)
+    # The images to build first, if images are built.
+    builds: list[Build] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+    @classmethod
+    def from_message(cls, name: str, spec: StackSpec) -> Stack:
+        """The stack that a client has sent."""
+        external = [(each.kind, each.name) for each in spec.external]
+        return cls(name, list(spec.services), list(spec.networks), list(spec.secrets), list(spec.configs), external)
+
+    def to_message(self) -> StackSpec:
+        """The part that the managers need."""
+        external = [StackSpec.External(kind=kind, name=name) for kind, name in self.external]
+        return StackSpec(
+            services=self.services,
+            networks=self.networks,
+            secrets=self.secrets,
+            configs=self.configs,
+            external=external,
+        )
+
+
+@dataclass
+class StackState:
+    """The stack's existing objects, by name; and all networks, by id, as services refer to them by id."""
+
+    services: Mapping[str, Service] = field(default_factory=dict)
+    networks: Mapping[str, Network] = field(default_factory=dict)
+    secrets: Mapping[str, Secret] = field(default_factory=dict)
+    configs: Mapping[str, Config] = field(default_factory=dict)
+    all_networks: Mapping[str, Network] = field(default_factory=dict)
+    # The number of tasks of each service, by name.
+    tasks: Mapping[str, int] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        """Whether the stack has any object."""
+        return bool(self.services or self.networks or self.secrets or self.configs)

@@ -1,0 +1,258 @@
+"""Stacks that the leader deploys: interrupted runs, old revisions, older clients, users' rights, large stacks."""
+
+import asyncio
+import copy
+from pathlib import Path
+
+import pytest
+
+from flota.client.logs import LineSink
+from flota.client.session import connect
+from flota.client.stacks import inventory
+from flota.client.stacks import logs as stack_logs
+from flota.manager.access.owners import caller_of
+from flota.manager.controllers.stacks import lock, loop, runner
+from flota.rpc.auth.callers import set_caller
+from flota.rpc.errors import InvalidArgument, OutOfSequence, PermissionDenied, Undecided
+from flota.stacks.translation.names import NAMESPACE
+from flota.stacks.translation.stack import translate
+from flota.v1.control_pb2 import RemoveConfigRequest
+from flota.v1.logs_pb2 import LogOptions
+from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
+from flota.v1.users_pb2 import Owner, UserRole
+from tests.unit.cli.conftest import Flota
+from tests.unit.cli.daemon import Daemon
+from tests.unit.stacks.help import project
+
+WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
+# Without workers db never starts.
+WAITING = "services: {db: {image: db}, web: {image: web, depends_on: [db]}}"
+
+
+@pytest.fixture
+def deploy(flota: Flota, tmp_path: Path):
+    def run(text: str, *argv: str) -> list[str]:
+        (tmp_path / "compose.yml").write_text(text)
+        done = flota("stack", "deploy", "-d", *argv, "-c", str(tmp_path / "compose.yml"), "shop")
+        assert (done.status, done.err) == (0, "")
+        return done.lines
+
+    return run
+
+
+def names(daemon: Daemon, kind: str) -> list[str]:
+    return sorted(each.spec.annotations.name for each in getattr(daemon.cluster.store, kind))
+
+
+def image(daemon: Daemon) -> str:
+    return daemon.cluster.service("shop_web").spec.task.container.image
+
+
+def request(text: str) -> ApplyStackRequest:
+    return ApplyStackRequest(name="shop", input=DeployInput(spec=translate(project(text), "shop").to_message()))
+
+
+def call(daemon: Daemon, method: str, message, user: str = ""):
+    async def run():
+        set_caller(caller_of(Owner(user=user, serial="1")))
+        return await getattr(daemon.control, method)(message, None)
+
+    return daemon.run(run())
+
+
+def until_run(daemon: Daemon, id: str, condition) -> StackRun:
+    daemon.until(lambda: condition(daemon.cluster.store.stack_runs.get(id)))
+    return daemon.cluster.store.stack_runs.get(id)
+
+
+def set_user(daemon: Daemon, name: str, role: int | None, *stacks: str) -> None:
+    cluster = copy.deepcopy(daemon.cluster.store.cluster)
+    cluster.users.pop(name, None)
+    if role is not None:
+        cluster.users[name].serial, cluster.users[name].role = "1", role
+        cluster.users[name].stacks.extend(stacks)
+    daemon.run(daemon.cluster.put(cluster))
+
+
+def test_revisions_in_configs_are_adopted(swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+    swarm.set_level(3)
+    deploy(WEB.format(1))
+    deploy(WEB.format(2))
+    assert names(swarm, "configs") == ["shop.revision.1", "shop.revision.2"]
+    form = ("stack", "history", "--format", "{{.Revision}} {{.By}} {{.Changes}}", "shop")
+    before = flota(*form).lines
+    monkeypatch.setattr(loop, "KEEP_SECONDS", 0.2)
+    swarm.set_level(4)
+    swarm.until(lambda: not names(swarm, "configs"))
+    assert flota("config", "rm", "shop.revision.1").status == 1
+    assert flota(*form).lines == before
+    monkeypatch.undo()
+    assert flota("-H", swarm.host, "stack", "rollback", "-d", "shop").status == 0
+    assert image(swarm) == "web:1"
+
+
+def test_an_older_client_shares_the_history(
+    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy(WEB.format(1))
+    deploy(WEB.format(2))
+    with monkeypatch.context() as older:
+        older.setattr(inventory, "_LEVEL", 5)
+        assert flota("stack", "history", "-q", "shop").lines == ["2", "1"]
+        deploy(WEB.format(3))
+        assert names(swarm, "secrets") == ["shop_key", "shop_key.2", "shop_key.3"], "it keeps what revisions need"
+        assert flota("stack", "rollback", "-d", "--to", "1", "shop").status == 0
+        assert image(swarm) == "web:1"
+    assert flota("stack", "rollback", "-d", "shop").status == 0
+    assert image(swarm) == "web:3"
+    assert flota("stack", "history", "-q", "shop").lines == ["5", "4", "3", "2", "1"]
+    set_user(swarm, "ci", UserRole.USER_ROLE_OPERATOR, "shop")
+    oldest = RemoveConfigRequest(config_id=next(iter(swarm.cluster.store.stack_revisions)).id)
+    with pytest.raises(PermissionDenied, match="a revision of the running stack shop needs the role admin"):
+        call(swarm, "RemoveConfig", oldest, "ci")
+    monkeypatch.setattr(inventory, "_LEVEL", 5)
+    assert flota("stack", "rm", "-d", "shop").status == 0
+    assert not names(swarm, "configs")
+    assert not list(swarm.cluster.store.stack_revisions)
+
+
+def test_a_waiting_run_holds_the_stack_only_while_it_is_followed(
+    swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = call(swarm, "ApplyStack", request(WAITING)).run_id
+    until_run(swarm, first, lambda run: run.waiting)
+    assert names(swarm, "configs") == ["shop.deploying"], "older clients wait, too"
+    monkeypatch.setattr(lock, "_RECONNECT_SECONDS", 0)
+    with swarm.control._followers.following(first), pytest.raises(OutOfSequence, match="root is deploying stack shop"):
+        call(swarm, "ApplyStack", request(WAITING))
+    assert deploy("services: {db: {image: 'db:2'}}")[0].startswith("Updating service shop_db")
+    assert until_run(swarm, first, lambda run: run.finished).failure.endswith("waiting; shop_web is not deployed")
+    assert (names(swarm, "services"), names(swarm, "configs")) == (["shop_db"], [])
+    assert not list(swarm.cluster.store.stack_batches)
+
+
+def test_a_revision_is_not_credited_with_the_convergence_of_a_later_one(working: Daemon, flota: Flota, deploy) -> None:
+    text = (
+        "services: {web: {image: x, deploy: {update_config: {monitor: 0s}, placement: {constraints: [node.id==no]}}}}"
+    )
+    first = call(working, "ApplyStack", request(text)).run_id
+    until_run(working, first, lambda run: run.waiting)
+    deploy("services: {web: {image: y, deploy: {update_config: {monitor: 200ms}}}}")
+    until_run(working, first, lambda run: run.finished)
+    assert flota("stack", "history", "--format", "{{.Revision}} {{.Outcome}}", "shop").lines == [
+        "2 ",
+        "1 superseded by revision 2",
+    ]
+
+
+def test_a_run_ends_when_its_user_is_removed(swarm: Daemon) -> None:
+    set_user(swarm, "ci", UserRole.USER_ROLE_OPERATOR, "shop")
+    id = call(swarm, "ApplyStack", request(WAITING), "ci").run_id
+    until_run(swarm, id, lambda run: run.waiting)
+    set_user(swarm, "ci", None)
+    swarm.work()
+    assert until_run(swarm, id, lambda run: run.finished).failure.startswith("user ci was removed")
+    assert names(swarm, "services") == ["shop_db"]
+
+
+@pytest.mark.parametrize(("role", "stacks"), [(UserRole.USER_ROLE_VIEWER, []), (UserRole.USER_ROLE_OPERATOR, ["blog"])])
+def test_a_plan_does_not_confirm_a_secret_to_others(swarm: Daemon, deploy, role: int, stacks: list[str]) -> None:
+    deploy(WEB.format(1))
+    set_user(swarm, "other", role, *stacks)
+    text = WEB.format(1).replace("{content: v1", "{labels: {flota.stack.fingerprint: x}, content: v1")
+    right, wrong = (
+        call(swarm, "PlanStack", PlanStackRequest(name="shop", input=request(each).input), "other").plan
+        for each in (text, text.replace("v1", "v2"))
+    )
+    assert right == wrong
+    assert swarm.cluster.store.secrets.by_name("shop_key").spec.annotations.labels[
+        "flota.stack.fingerprint"
+    ] not in str(right)
+    assert (right.steps[-1].kind, right.steps[-1].action) == ("stack", "refuse")
+    with pytest.raises(PermissionDenied):
+        call(swarm, "ApplyStack", request(WEB.format(1)), "other")
+
+
+def test_objects_of_another_stack_are_refused(swarm: Daemon) -> None:
+    asked = request(WEB.format(1))
+    asked.input.spec.secrets[0].annotations.labels[NAMESPACE] = "blog"
+    with pytest.raises(InvalidArgument, match=f"secret shop_key: it needs the label {NAMESPACE}=shop"):
+        call(swarm, "ApplyStack", asked)
+
+
+def test_each_change_is_made_once_when_results_of_commits_are_lost(
+    swarm: Daemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = swarm.cluster.store
+    propose = store._proposer.propose
+
+    async def lossy(data: bytes) -> object:
+        running = any(not run.finished for run in store.stack_runs)
+        result = await propose(data)
+        if running:
+            raise Undecided("the leader was lost")
+        return result
+
+    monkeypatch.setattr(runner, "_MAX_CHANGES", 1)
+    monkeypatch.setattr(runner, "RETRY_DELAY", 0)
+    monkeypatch.setattr(store._proposer, "propose", lossy)
+    asked = request(WEB.format(1))
+    asked.options.detach = True
+    run = until_run(swarm, call(swarm, "ApplyStack", asked).run_id, lambda run: run.finished)
+    assert not run.failure
+    assert [event.counts_as for event in run.events] == ["network created", "secret created", "service created"]
+    assert [each.number for each in store.stack_revisions] == [1]
+
+
+def test_a_stack_may_be_larger_than_a_raft_entry(swarm: Daemon, deploy, tmp_path: Path) -> None:
+    (tmp_path / "big").write_bytes(b"x" * 900_000)
+    configs = "configs:\n" + "".join(f"  c{number}: {{file: big}}\n" for number in range(3))
+    service = f"{{image: 'x:VERSION', environment: {{A: {'a' * 20_000}}}}}"
+    text = configs + "services:\n" + "".join(f"  s{number}: {service}\n" for number in range(45))
+    for version in "12":
+        deploy(text.replace("VERSION", version))
+        assert [each.spec.task.container.image for each in swarm.cluster.store.services] == [f"x:{version}"] * 45
+    assert len(names(swarm, "configs")) == 3
+
+
+def test_nothing_of_a_removed_stack_stays(swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+    deploy(WEB.format(1))
+    assert flota("stack", "rm", "shop").status == 0
+    monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
+    swarm.set_level(5)
+    store = swarm.cluster.store
+    swarm.until(lambda: not [*store.stacks, *store.stack_runs, *store.stack_batches, *store.stack_revisions])
+
+
+def test_logs_select_all_services_and_follow_later_ones(
+    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert flota("stack", "logs", "shop").err == "flota: nothing found in stack: shop\n"
+    deploy("services: {a: {image: x}, b: {image: x}}")
+    assert flota("service", "create", "-d", "--name", "other", "x").status == 0
+    assert flota("stack", "logs", "--tail", "3", "shop").status == 0
+    ids = {swarm.cluster.service(f"shop_{name}").id for name in "ab"}
+    assert set(swarm.logs.requests.pop().selector.service_ids) == ids
+
+    class Sink(LineSink):
+        async def show_line(self, message, data) -> None:
+            pass
+
+    async def follow() -> None:
+        async with connect(swarm.host) as session:
+            options = LogOptions(follow=True, tail=3)
+            following = asyncio.create_task(stack_logs.follow_stack(session, "shop", ids, options, Sink))
+            for text in ("", "services: {c: {image: x}}"):
+                if text:
+                    await asyncio.to_thread(call, swarm, "ApplyStack", request(text))
+                assert await asyncio.to_thread(swarm.logs.subscribed.wait, 30)
+                swarm.logs.subscribed.clear()
+            following.cancel()
+            await asyncio.wait([following])
+
+    swarm.logs.subscribed.clear()
+    monkeypatch.setattr(stack_logs, "_POLL_SECONDS", 0.02)
+    asyncio.run(follow())
+    later = swarm.logs.requests[1]
+    assert list(later.selector.service_ids) == [swarm.cluster.service("shop_c").id]
+    assert not later.options.HasField("tail"), "all of its lines are new"
