@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 from flota.manager.availability import availability
 from flota.manager.orchestrator.tasks import serves
-from flota.manager.scheduler.demand import followed_volumes
+from flota.manager.scheduler.demand import followed_volumes, host_ports
 from flota.manager.store import ReadTables
-from flota.specs.constraints import node_fits
+from flota.specs.constraints import affinities_of, node_fits
 from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
@@ -42,7 +42,7 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         return False
     if node.description.shutting_down:
         return starts_first(service) and any(True for _ in _other_nodes(node, tables))
-    return starts_first(service) or any(_may_run(task, node, other) for other in _other_nodes(node, tables))
+    return starts_first(service) or any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
 
 
 def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
@@ -55,13 +55,23 @@ def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
     )
 
 
-def _may_run(task: Task, node: Node, other: Node) -> bool:
-    """Whether `other` could take the task from `node`, given room."""
+def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
+    """Whether `other` could take the task from `node`, given resources."""
     placement = task.spec.placement
     if not node_fits(placement.constraints, other):
         return False
     if not platform_fits([(one.os, one.architecture) for one in placement.platforms], other):
         return False
+    most = 1 if _is_one_per_node(task) else placement.max_replicas
+    if most:
+        siblings = (one for one in tables.tasks.by("node", other.id) if one.service_id == task.service_id)
+        if sum(serves(one) and one.slot != task.slot for one in siblings) >= most:
+            return False
     bound = followed_volumes(task)
     here, there = ({volume.name for volume in one.description.volumes} for one in (node, other))
     return all(name in there or name not in here for name in bound)
+
+
+def _is_one_per_node(task: Task) -> bool:
+    avoided = (one.service for one in affinities_of(task.spec.placement.constraints) if not one.same)
+    return bool(host_ports(task)) or task.service_annotations.name in avoided

@@ -76,6 +76,10 @@ def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
     """The ids of the tasks of a slot (oldest first) that are kept whatever the limit is."""
     # The newest says whether the slot is given up, complete or stopped.
     needed = {slot[-1].id, service.update_status.failed_task_id}
+    resumed = [task for task in slot if task.HasField("resumed_at")]
+    if resumed:
+        # It came after its stand-in.
+        needed.add(max(resumed, key=lambda task: seconds(task.resumed_at)).id)
     if (first := witness(service, slot)) is not None:
         needed.add(first.id)
     if is_job(service):

@@ -16,44 +16,37 @@ each slot went.
 Semantics: SwarmKit's manager/orchestrator/update.
 """
 
-import math
-
-from flota.manager.clock import seconds, timestamp
-from flota.manager.orchestrator import standby, update_status
+from flota.manager.clock import seconds
+from flota.manager.orchestrator import replacement, standby, update_status
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import UPDATE, short
-from flota.manager.orchestrator.lost_nodes import is_away, lost_at
 from flota.manager.orchestrator.migration import is_changing, pair_of
-from flota.manager.orchestrator.restart import stopped_at, succeed
-from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, fresh, has_ended
+from flota.manager.orchestrator.restart import stopped_at
+from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
+from flota.manager.orchestrator.stalls import is_excluded, stall_of
 from flota.manager.orchestrator.started import ran_since, started_at
 from flota.manager.orchestrator.tasks import has_no_room, is_gone, is_heard, serves, wanted
 from flota.manager.orchestrator.update_plan import Plan
 from flota.manager.orchestrator.verdicts import (
     Outcome,
     Verdict,
-    duration,
     has_proven_itself,
     in_words,
     is_overdue,
     judge,
 )
-from flota.specs.constraints import node_fits
-from flota.specs.defaults import UPDATE_DEADLINE_SECONDS, mode_of
 from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState, UpdateConfig, UpdateStatus
 
-_READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
-# Seconds in which the scheduler uses what became free.
-_SCHEDULED_WITHIN = 1.0
+_RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
 
 def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
     """Add to `decision` what the update needs next. `live` are all slots, `at_rest` those that nothing else changes."""
     if update_status.has_failed(service):
-        decision.groups += [group for slot in at_rest for group in _withdraw(service, slot, world)]
+        decision.groups += [group for slot in at_rest for group in replacement.withdraw(service, slot, world)]
         return
     live = [slot for slot in live if not _is_away(slot, world)]
     dirty = [slot for slot in live if _is_dirty(service, slot, world)]
@@ -95,37 +88,17 @@ class _Step:
         too_many = bool(bad) and len(bad) / concerned > plan.ratio
         if too_many and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
             return None if by_user else self._fail_by(bad[0])
-        if not by_user and self._has_nowhere_to_run():
-            began = seconds(self.service.update_status.started_at)
-            if is_overdue(self.service, began, plan.deadline, self.world, self.decision):
-                return self._fail(f"no node took a task of the new version within {duration(plan.deadline)}")
-            return None
         to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
-        if not by_user and (waiting := self._waits_too_long(to_do)):
-            return self._fail(waiting)
         unproven = any(one.outcome in (Outcome.STARTING, Outcome.WATCHED) for one in self.verdicts.values())
-        if not to_do and not self.busy and not unproven and not by_user:
-            return self._finish(bad)
+        if not self.busy and not unproven and not by_user:
+            stall = stall_of(self.service, self.live, to_do, plan, self.world)
+            if stall is None and not to_do:
+                return self._finish(bad)
+            if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
+                return self._fail(stall.reason)
         self._advance(to_do, 0 if self._is_held() else (plan.parallelism or len(self.live)) - len(self.busy))
         self._record_proofs()
         return None
-
-    def _waits_too_long(self, to_do: list[Slot]) -> str:
-        """For people: a slot that could not begin before the deadline, because its node does not answer."""
-        service, world = self.service, self.world
-        for slot in to_do:
-            node = world.node(slot.live[0].node_id)
-            if slot.key in self.resting or slot.key in self.verdicts or node is None or not is_away(node):
-                continue
-            since = max(seconds(service.update_status.started_at), seconds(node.status.since))
-            limit = self.plan.deadline
-            if node.status.state != NodeState.NODE_STATE_DOWN or lost_at(service, node, world.cluster) < math.inf:
-                # It ends by itself.
-                limit = max(limit, UPDATE_DEADLINE_SECONDS)
-            if is_overdue(service, since, limit, world, self.decision):
-                name = node.description.hostname or node.id
-                return f"{name} did not answer within {duration(limit)}, and its task may still run"
-        return ""
 
     def _is_busy(self, slot: Slot) -> bool:
         """Whether the slot counts against parallelism."""
@@ -153,18 +126,13 @@ class _Step:
         clean = _newest_clean(self.service, slot, self.world)
         return verdict.outcome is Outcome.LATE or clean is None or has_no_room(clean)
 
-    def _has_nowhere_to_run(self) -> bool:
-        """Whether no node at all takes the new tasks of a global service: then its old ones stay."""
-        is_global = mode_of(self.service.spec) == "global"
-        return is_global and all(_is_excluded(self.service, slot, self.world) for slot in self.live)
-
     def _advance(self, to_do: list[Slot], free: int) -> None:
         service, plan, world, decision = self.service, self.plan, self.world, self.decision
         moving = {slot.key for slot in self.live if slot.key not in self.busy and self._is_moving(slot)}
         free -= len(moving)
         under_way = any(not has_no_room(self.verdicts[key].task) for key in self.busy)
         stuck: list[tuple[Slot, Task]] = []
-        excluded = {slot.key: slot for slot in to_do if _is_excluded(service, slot, world)}
+        excluded = {slot.key: slot for slot in to_do if is_excluded(service, slot, world)}
         for slot in sorted(to_do, key=lambda slot: (_serves(slot), not has_ended(slot.live[0], world))):
             if slot.key in excluded:
                 continue
@@ -176,19 +144,22 @@ class _Step:
                 # A move that has its turn hands it to the update, unless the update is held.
                 if slot.key not in self.busy and free + (slot.key in moving and not self._is_held()) > 0:
                     free -= slot.key not in moving
-                    decision.groups.append(_replace(service, slot, plan, world))
+                    decision.groups.append(replacement.replace(service, slot, plan, world))
                     under_way = True
             elif pair_of(slot) is not None or (clean.standby and 0 < plan.parallelism <= len(moving)):
                 continue
             elif self._may_take_over(slot, clean):
-                decision.groups += _settle(service, slot, clean, world)
+                decision.groups += replacement.settle(service, slot, clean, world)
                 under_way = True
             elif clean.room_after:
                 stuck.append((slot, clean))
-        if stuck and not under_way and not _leaves_room(service, world, decision):
+        if stuck and not under_way and not replacement.leaves_room(service, world, decision):
             # Nothing that is under way will make room for them.
-            decision.groups += [group for slot, clean in stuck for group in _make_room(service, slot, clean, world)]
-        if excluded and len(excluded) == len(to_do) and not self.busy:
+            decision.groups += [
+                group for slot, clean in stuck for group in replacement.make_room(service, slot, clean, world)
+            ]
+        only_these_are_left = bool(excluded) and len(excluded) == len(to_do) and not self.busy
+        if only_these_are_left and any(_serves(slot) for slot in self.live if slot.key not in excluded):
             self._retire(list(excluded.values()), free)
 
     def _is_moving(self, slot: Slot) -> bool:
@@ -288,12 +259,6 @@ def _is_away(slot: Slot, world: World) -> bool:
     return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
 
 
-def _is_excluded(service: Service, slot: Slot, world: World) -> bool:
-    """Whether it is a global service's slot on a node that the service's present constraints exclude."""
-    node = world.node(slot.key) if isinstance(slot.key, str) else None
-    return node is not None and not node_fits(service.spec.task.placement.constraints, node)
-
-
 def _serves(slot: Slot) -> bool:
     """Whether the slot has a running task; if not, an update that was superseded may have been at work there."""
     return any(map(serves, slot.live))
@@ -302,74 +267,6 @@ def _serves(slot: Slot) -> bool:
 def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:
     clean = [task for task in slot.live if not _outdated(service, task, world) and task.desired_state <= _RUNNING]
     return max(clean, key=lambda task: (task.desired_state, task.status.state, not task.on_trial), default=None)
-
-
-def _settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
-    """The slot has what it needs: let the others go."""
-    others = [task for task in slot.live if task is not clean]
-    why = f"replaced by {short(clean.id)}, which is up to date"
-    group = standby.hand_over(service, clean, others, world, why, UPDATE)
-    return [group] if group.update else []
-
-
-def _withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
-    """The update has failed: give up new tasks that still wait beside an old one."""
-    waiting = [task for task in slot.live if not task.moves and (task.standby or (task.on_trial and has_no_room(task)))]
-    if len(waiting) == len(slot.live):
-        return []
-    return drop(service, waiting, _SHUTDOWN, world, "its update has failed", UPDATE)
-
-
-def _leaves_room(service: Service, world: World, decision: Decision) -> bool:
-    """Whether a replaced task may yet leave its node to another: it is still to stop, or the scheduler just heard."""
-    old = [
-        task
-        for task in world.tables.tasks.by("service", service.id)
-        if task.desired_state > TaskState.TASK_STATE_COMPLETE and task.spec_version != service.spec_version
-    ]
-    if not all(is_gone(task, world.node(task.node_id)) for task in old):
-        return True
-    heard = max(map(stopped_at, old), default=0.0) + _SCHEDULED_WITHIN
-    if heard > world.now:
-        decision.wake(heard)
-    return heard > world.now
-
-
-def _make_room(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
-    """Stop first after all: no node can take the new task but the old one's, and that only without the old one."""
-    old = next((task for task in slot.live if task.id == clean.room_after), None)
-    if old is None:
-        return []
-    node = world.node(old.node_id)
-    name = node.description.hostname if node is not None else old.node_id
-    why = f"stops first, as only {name} can take {short(clean.id)}, and not beside it: {clean.status.error}"
-    first = f"has {short(old.id)} stop first: only {name} can take it, and not beside that one"
-    waiting = wanted(clean, clean.desired_state, world.now, first, UPDATE)
-    waiting.on_trial = False
-    waiting.released_at.CopyFrom(timestamp(world.now))
-    return [Group(service.id, update=[wanted(old, _SHUTDOWN, world.now, why, UPDATE), waiting])]
-
-
-def _replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
-    old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
-    node_id = old.node_id if isinstance(slot.key, str) else ""
-    order = "start-first" if plan.start_first else "stop-first"
-    versions = f"spec version {old.spec_version.index} → {service.spec_version.index}"
-    why = f"replaces {short(old.id)}: {versions}, {order}"
-    new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
-    succeed(new, old)
-    # Only a task that serves, or is about to, is worth keeping meanwhile.
-    worth_keeping = old.desired_state == _RUNNING and old.status.state >= TaskState.TASK_STATE_ASSIGNED
-    new.on_trial = plan.start_first and serves(old)
-    new.standby = not plan.start_first and worth_keeping and standby.is_known_to_all(world)
-    kept = old if new.standby or (plan.start_first and worth_keeping) else None
-    group = Group(service.id, create=[new])
-    group.update += [
-        wanted(task, _SHUTDOWN, world.now, f"replaced by {short(new.id)}: {versions}", UPDATE)
-        for task in slot.live
-        if task.desired_state < _SHUTDOWN and task is not kept
-    ]
-    return group
 
 
 def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: Decision) -> None:

@@ -38,8 +38,10 @@ def begun(service: Service, message: str, now: float) -> Service:
 
 
 def with_message(service: Service, message: str, now: float) -> Service:
-    """The update goes on, and has something else to say."""
-    return _in_state(service, service.update_status.state, message, now)
+    """The update begins or ceases to wait for another service: deadlines count from now."""
+    changed = _in_state(service, service.update_status.state, message, now)
+    changed.update_status.resumed_at.CopyFrom(timestamp(now))
+    return changed
 
 
 def completed(service: Service, now: float, remark: str = "") -> Service:

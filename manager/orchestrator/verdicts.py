@@ -4,11 +4,13 @@ A slot is judged by its witness: the first task of the new version made since th
 with its node, or told to stop, before it had proven itself says nothing about the version: its successor is judged.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.lost_nodes import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
 from flota.manager.orchestrator.slots import Decision, Slot, World
 from flota.manager.orchestrator.started import ran_since
@@ -88,7 +90,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         return Verdict(Outcome.FAILED, task) if task in slot.live else None
     if has_proven_itself(service, task, plan, world):
         return Verdict(Outcome.PROVEN, task)
-    if is_terminal(task) or _crashed_while_watched(task, plan):
+    if is_terminal(task) or _crashed_while_watched(service, task, plan):
         return Verdict(Outcome.FAILED, task)
     node = world.node(task.node_id)
     if serves(task) and not task.status.unready and is_heard(node):
@@ -96,8 +98,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         return Verdict(Outcome.WATCHED, task)
     limit = plan.deadline
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
-        # Silence is not the version's fault: the node returns, or a stand-in is judged.
-        limit = max(limit, UPDATE_DEADLINE_SECONDS)
+        limit = deadline_in_silence(service, plan, world)
         decision.wake(world.now + _SILENT_NODE_GAP)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
         # Neither is the time that the old task takes to stop.
@@ -108,11 +109,20 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
     return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
 
 
+def deadline_in_silence(service: Service, plan: Plan, world: World) -> float:
+    """The deadline of a slot whose node does not answer.
+
+    That is not the version's fault, so a short deadline waits for the node, or for a stand-in if there will be one.
+    """
+    never = lost_after(service, world.cluster) == math.inf
+    return plan.deadline if never else max(plan.deadline, UPDATE_DEADLINE_SECONDS)
+
+
 def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) -> bool:
     """Whether the task has run for the monitor time, or has done its work."""
     if task.proven or has_done_its_work(service, task):
         return True
-    if _crashed_while_watched(task, plan):
+    if _crashed_while_watched(service, task, plan):
         return False
     if is_terminal(task):
         run = ran_for(task)
@@ -121,11 +131,14 @@ def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) ->
     return ready and ran_since(task) + plan.monitor <= world.now
 
 
-def _crashed_while_watched(task: Task, plan: Plan) -> bool:
+def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
     """Whether the task ended within the monitor time, and its node restarted it because no manager answered."""
     container = task.status.container
-    return container.local_restarts > 0 and (
-        seconds(container.first_ended_at) - seconds(task.running_since_on_node) < plan.monitor
+    is_forgiven = ran_since(task) < seconds(service.update_status.retried_at)
+    return (
+        container.local_restarts > 0
+        and not is_forgiven
+        and (seconds(container.first_ended_at) - seconds(task.running_since_on_node) < plan.monitor)
     )
 
 
@@ -148,6 +161,8 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     if verdict.outcome is Outcome.FAILED:
         restarted = task.status.container.local_restarts and not is_terminal(task)
         return f"{name} {task.status.message if restarted else why_ended(task, node)}"
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+        return f"{name} is on a node that does not answer"
     note = task.status.error or task.status.message
     if task.status.state < TaskState.TASK_STATE_ASSIGNED:
         return f"{name} found no node within {duration(plan.deadline)}: {note}"

@@ -10,7 +10,7 @@ from typing import Any
 from flota.manager.allocator import addresses
 from flota.manager.dispatcher.assignments import Assignments
 from flota.manager.dispatcher.peers import is_ready
-from flota.manager.orchestrator import enforcer, loop, lost_nodes, migration, reaper, slots, update
+from flota.manager.orchestrator import enforcer, loop, lost_nodes, migration, reaper, replacement, slots, update
 from flota.manager.orchestrator.changes import commit
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters, nodes
@@ -72,7 +72,7 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
     "LeavesTasksOnNodesThatAreDown": lambda: [(slots, "must_leave", _stays_when_down)],
     "NeverWakes": lambda: [(loop.Orchestrator, "_set_alarm", lambda *_: None)],
     "ForgetsWhatConsensusRefused": lambda: [(loop, "commit", _commit_and_forget)],
-    "NeverEndsAnUpdate": lambda: [(update, "_settle", lambda *_: [])],
+    "NeverEndsAnUpdate": lambda: [(replacement, "settle", lambda *_: [])],
 }
 # … then those that break what a configuration promises (test_budget.py).
 BUDGETS: dict[str, Callable[[], list[Replacement]]] = {

@@ -44,6 +44,7 @@ class Program:
     started: float
     ended: float | None = None
     succeeded: bool = False
+    signalled: bool = False
 
 
 class _Journal(Journal):
@@ -91,6 +92,7 @@ class Kernel(Node):
         program = self.programs.get(container_id)
         if program is not None and number == signal.SIGTERM:
             self._world.promises.stopped(program)
+            program.signalled = True
             delay = self._world.rng.uniform(*self._world.faults.stop)
             asyncio.get_running_loop().call_later(delay, self.end, container_id, 0)
         else:
@@ -99,7 +101,8 @@ class Kernel(Node):
     def _finish(self, container_id):
         if container_id in self.programs:
             job = self.programs[container_id].task.HasField("job_iteration")
-            self.programs[container_id].succeeded = job
+            # After its stop signal nobody can tell whether it had done its work.
+            self.programs[container_id].succeeded = job and not self.programs[container_id].signalled
             self.end(container_id, 0 if job else 1)
 
     def end(self, container_id, code):

@@ -95,6 +95,21 @@ def test_a_stop_first_task_that_no_other_node_may_run_is_stopped(how):
     run(story())
 
 
+@pytest.mark.parametrize("nodes", [2, 3])
+def test_a_drain_empties_a_node_of_a_service_with_one_task_per_node(nodes):
+    async def story():
+        async with World(225).alive(nodes) as world:
+            spec = web(2)
+            spec.task.placement.max_replicas = 1
+            web_id = await world.create(spec)
+            await world.until(lambda: len(world.up(web_id)) == 2)
+            drained = world.up(web_id)[0].node_id
+            await world.set_availability(drained, DRAIN)
+            await world.until(lambda: not world.agents[drained].running and len(world.up(web_id)) == nodes - 1, 10)
+
+    run(story())
+
+
 def test_a_drain_goes_no_further_while_the_moved_task_does_not_start():
     async def story():
         async with World(223).alive(1) as world:

@@ -121,6 +121,18 @@ async def test_an_update_that_waits_for_a_silent_node_ends_at_its_deadline(world
     assert "did not answer within 20s" in status.message
 
 
+@story(2)
+async def test_a_short_deadline_waits_for_the_stand_in_of_a_silent_node(world: Weather) -> None:
+    spec = world.spec("db")
+    spec.lost_after.duration.seconds, spec.update.deadline.seconds = 60, 20
+    service_id = await world.deploy(spec)
+    world.programs(service_id)[0].machine.cut()
+    await asyncio.sleep(5)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(100)
+    assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_COMPLETED
+
+
 @story(3)
 async def test_what_nothing_has_replaced_runs_on(world: Weather) -> None:
     machine = world.machines[0]

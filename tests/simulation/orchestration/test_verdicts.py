@@ -274,3 +274,34 @@ def test_constraints_that_its_node_fulfils_reach_a_task_without_a_restart():
             assert (fewest.fewest, status(world, web_id).state) == (1, UpdateStatus.STATE_UNSPECIFIED)
 
     run(story())
+
+
+def test_a_task_that_waits_for_a_node_is_replaced_when_its_constraints_are_corrected():
+    async def story():
+        async with World(211).alive(1) as world:
+            spec = web(2)
+            mistyped(spec)
+            web_id = await world.create(spec)
+            await asyncio.sleep(5)
+            await world.update(web_id, lambda spec: spec.task.ClearField("placement"))
+            assert await verdict(world, web_id, 30) == COMPLETED
+            assert len(world.up(web_id)) == 2
+
+    run(story())
+
+
+def test_an_update_that_waits_in_vain_for_another_service_fails_at_its_deadline():
+    async def story():
+        async with World(212).alive(1) as world:
+            db_id = await running(world, web(1, "db"), 1)
+            spec = web(1)
+            spec.depends_on.add(service="db")
+            web_id = await running(world, spec, 1)
+            world.faults.refuses = 1.0
+            await new_image(world, db_id, "db:2")
+            await new_image(world, web_id, "app:2")
+            assert await verdict(world, web_id, 650) == PAUSED
+            assert status(world, web_id).failure == "it waited 10m0s for service db to start"
+            assert images(world, web_id) == ["app:1"]
+
+    run(story())

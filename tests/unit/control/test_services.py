@@ -253,6 +253,17 @@ async def test_an_update_that_changes_nothing_makes_no_version(cluster: Cluster)
     assert not cluster.service("web").HasField("previous_spec")
 
 
+async def test_however_often_a_service_is_scaled_a_rollback_names_the_version_before(cluster: Cluster) -> None:
+    service = await update_service(cluster, await create_service(cluster, "web"), image("app:2"))
+    for count in range(2, 15):
+        service = await update_service(cluster, service, replicas(count))
+    request = UpdateServiceRequest(service_id="web", version=service.meta.version, rollback="ROLLBACK_PREVIOUS")
+    assert (await cluster.control.UpdateService(request, None)).warnings == [
+        "this rollback only undoes a scaling (back from 14 to 13 replicas); "
+        "for the version before: flota service rollback --to 1 web"
+    ]
+
+
 async def test_the_same_spec_wakes_a_paused_update(cluster: Cluster) -> None:
     service = await create_service(cluster, "web")
     paused = Service.FromString(service.SerializeToString())

@@ -48,6 +48,14 @@ def test_lost_after_is_a_duration_or_never() -> None:
     assert "or never" in refusal("services: {a: {image: x, x-flota: {lost_after: soon}}}")
 
 
+def test_deadlines_of_updates() -> None:
+    made = spec("x-flota: {update_deadline: 90s, rollback_deadline: 0s}")
+    assert (made.update.deadline.seconds, made.update.parallelism) == (90, 1)
+    assert extension_tree(made) == {"update_deadline": "1m30s", "rollback_deadline": "0s"}
+    job = "services: {a: {image: x, deploy: {mode: global-job}, x-flota: {update_deadline: 1s}}}"
+    assert "a job has no updates" in refusal(job)
+
+
 def test_routes_are_said_as_on_the_command_line() -> None:
     routes = [
         "shop.example.com,port=8080",

@@ -1,0 +1,67 @@
+"""What an update waits for when it has no new task to watch, and for how long it may. Pure."""
+
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.slots import Slot, World
+from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.update_plan import Plan
+from flota.manager.orchestrator.update_status import is_under_way
+from flota.manager.orchestrator.verdicts import deadline_in_silence, duration
+from flota.specs.constraints import node_fits
+from flota.specs.defaults import mode_of
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.types_pb2 import Dependency, UpdateStatus
+
+
+@dataclass(frozen=True)
+class Stall:
+    """The update fails for `reason` when it has waited for `limit` seconds from `since` (wall seconds)."""
+
+    reason: str
+    since: float
+    limit: float
+
+
+def is_excluded(service: Service, slot: Slot, world: World) -> bool:
+    """Whether it is a global service's slot on a node that the service's present constraints exclude."""
+    node = world.node(slot.key) if isinstance(slot.key, str) else None
+    return node is not None and not node_fits(service.spec.task.placement.constraints, node)
+
+
+def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, world: World) -> Stall | None:
+    """Why the update can begin none of the slots `to_do`; None if it can, or its wait has no deadline."""
+    began = seconds(service.update_status.started_at)
+    if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
+        return Stall(f"no node took a task of the new version within {duration(plan.deadline)}", began, plan.deadline)
+    if not to_do:
+        return None
+    if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
+        if _may_wait(service, world):
+            return None
+        return Stall(f"it waited {duration(plan.deadline)} for {world.held}", began, plan.deadline)
+    silent = [node for slot in to_do if (node := _silent_node(slot, world)) is not None]
+    # A slot where nothing runs takes its share of the parallelism, and may hold up all others.
+    in_the_way = any(_silent_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
+    if len(silent) < len(to_do) and not in_the_way:
+        return None
+    since = max(began, *(seconds(node.status.since) for node in silent))
+    name = silent[0].description.hostname or silent[0].id
+    limit = deadline_in_silence(service, plan, world)
+    return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
+
+
+def _may_wait(service: Service, world: World) -> bool:
+    """Another service's update ends by itself; a job takes as long as it takes, unless a deadline was asked for."""
+    for dependency in service.spec.depends_on:
+        other = world.tables.services.by_name(dependency.service)
+        if other is not None and is_under_way(other):
+            return True
+        if dependency.condition == Dependency.CONDITION_COMPLETED and not service.spec.update.HasField("deadline"):
+            return True
+    return False
+
+
+def _silent_node(slot: Slot, world: World) -> Node | None:
+    nodes = (world.node(task.node_id) for task in slot.live)
+    return next((node for node in nodes if node is not None and not is_heard(node)), None)
