@@ -683,7 +683,7 @@ class UpdateStatus(_message.Message):
     def completed_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def resumed_at(self) -> _timestamp_pb2.Timestamp:
-        """When it was last resumed: deadlines count from then."""
+        """When it was last resumed, or began or ceased to wait for another service: deadlines count from then."""
 
     @_builtins.property
     def retried_at(self) -> _timestamp_pb2.Timestamp:
