@@ -44,6 +44,8 @@ class UpdateRules:
                 self._ran.add((task.service_id, task.spec.container.image))
             if task.status.state in _ENDED and (before is None or before.status.state not in _ENDED):
                 self._failures[task.service_id, place_of(task)] += task.desired_state <= TaskState.TASK_STATE_COMPLETE
+            known = before.status.container.local_restarts if before is not None else 0
+            self._failures[task.service_id, place_of(task)] += max(0, task.status.container.local_restarts - known)
         for before, task in changed:
             yield from self._of_task(before or task, task)
         for service in store.services:
