@@ -95,7 +95,7 @@ def task(task: objects.Task, networks: Networks | None = None) -> Json:
             "ContainerID": container_id(task.id),
             "PID": container.pid,
             "ExitCode": container.exit_code,
-        } | some(OOMKilled=container.oom_killed or None)
+        } | some(OOMKilled=container.oom_killed or None, LocalRestarts=container.local_restarts or None)
     shape["Status"]["PortStatus"] = some(Ports=[to_json(each) for each in status.ports.ports])
     shape |= some(
         NetworksAttachments=[

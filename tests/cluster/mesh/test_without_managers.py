@@ -107,6 +107,7 @@ def test_workers_carry_on(make_lab, flags, monkeypatch):
             "the manager hears of the restart",
         )
         assert (task.id, "restarted once by its node" in task.status.message) == (crashed, True)
+        assert m1.flota("task", "inspect", "--format", "{{.Status.ContainerStatus.LocalRestarts}}", crashed) == "1\n"
         assert m1.flota("service", "logs", crashed).count("started") == 2
 
         # The way out for a worker whose managers are gone for good.
