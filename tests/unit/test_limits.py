@@ -71,6 +71,7 @@ class Endless(io.RawIOBase):
 
 
 @bounded(mebibytes=48)
+@pytest.mark.needs("root")
 def test_the_header_of_an_entry(tmp_path: Path) -> None:
     # Around it there are some blocks of 512 bytes.
     assert read(headers(tars.LARGEST_HEADER - 4096)) == 1

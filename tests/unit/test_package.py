@@ -21,7 +21,7 @@ def numbers(version: str) -> tuple[int, ...]:
 
 def lowest(library: str) -> tuple[int, ...]:
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    [bound] = [found[1] for each in wanted if (found := re.fullmatch(rf"{library}>=([\d.]+)", each))]
+    [bound] = [found[1] for each in wanted if (found := re.fullmatch(rf"{library}>=([\d.]+)(,<.*)?", each))]
     return numbers(bound)
 
 
@@ -75,10 +75,12 @@ def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusa
 
 def test_a_fresh_checkout_gets_what_the_package_is_made_with_before_it_is_made() -> None:
     """docs/install.md begins with `make repository`."""
+    lists = ("debian-packages-python.txt", "debian-packages-build.txt")
     for target in ("deb", "repository"):
         steps = subprocess.run(
             ["make", "--no-print-directory", "--dry-run", target], cwd=ROOT, capture_output=True, text=True, check=True
         ).stdout
         first, uv, made = steps.splitlines()
-        assert (first, uv) == ("tools/setup/packages.sh tools/setup/debian-packages-build.txt", "tools/setup/uv.sh")
+        assert first.split() == [f"tools/setup/{name}" for name in ("packages.sh", *lists)]
+        assert uv == "tools/setup/uv.sh"
         assert made.split()[0] == f"tools/deb/{'build' if target == 'deb' else target}"

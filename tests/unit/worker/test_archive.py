@@ -12,6 +12,8 @@ import pytest
 
 from tests.unit.images.making import tar
 
+pytestmark = pytest.mark.needs("root")
+
 PROGRAM = "flota.worker.standalone.archive"
 
 

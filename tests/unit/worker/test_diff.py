@@ -60,6 +60,7 @@ def test_a_directory_that_was_only_copied_is_as_it_was(layers: tuple[Path, Path]
     assert found(layers) == {"/etc": MODIFIED}
 
 
+@pytest.mark.needs("root")
 def test_a_directory_that_was_made_anew_hides_what_was_in_the_old_one(layers: tuple[Path, Path]) -> None:
     upper, _ = layers
     (upper / "srv/old").mkdir(parents=True)

@@ -98,6 +98,7 @@ async def test_who_uses_it_and_how_large_it_is(calls: VolumeCalls, tmp_path: Pat
     assert (found["other"].size_bytes, list(found["other"].task_ids)) == (-1, [])
 
 
+@pytest.mark.needs("root")
 async def test_one_that_is_used_stays(calls: VolumeCalls, tmp_path: Path) -> None:
     await use(calls, "task1", "data", tmp_path)
     with pytest.raises(FailedPrecondition, match="volume data is used by task1"):
@@ -209,6 +210,7 @@ def test_only_root_finds_what_is_in_volumes(tmp_path: Path) -> None:
     assert modes == [0o700, 0o600, 0o600]
 
 
+@pytest.mark.needs("root")
 async def test_a_volume_begins_with_what_the_image_has(calls: VolumeCalls, tmp_path: Path) -> None:
     image = tmp_path / "image"
     (image / "deep/er").mkdir(parents=True)
@@ -243,6 +245,7 @@ async def test_a_volume_begins_with_what_the_image_has(calls: VolumeCalls, tmp_p
         assert file.read(13) == b"in the middle"
 
 
+@pytest.mark.needs("root")
 def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> None:
     image, data, outside = (tmp_path / name for name in ("image", "data", "outside"))
     for directory in (image / "conf", data, outside):
@@ -260,6 +263,7 @@ def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> 
     assert (outside / "passwd").read_text() == "the node's"
 
 
+@pytest.mark.needs("root")
 async def test_what_options_say_is_mounted_and_in_no_command_line(calls: VolumeCalls, tmp_path: Path) -> None:
     await create(calls, "memory", type="tmpfs", device="tmpfs", o="size=1m,mode=0710")
     data = await use(calls, "one", "memory", tmp_path)
