@@ -39,7 +39,7 @@ from flota.manager.leadership import LeaderSupervisor
 from flota.manager.logbroker import LogBroker
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
-from flota.manager.nodecalls import NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, VolumeCalls
+from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, VolumeCalls
 from flota.manager.nodecalls.registry import WorkerRegistry
 from flota.manager.operations import Operations
 from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
@@ -59,6 +59,7 @@ from flota.v1 import (
     ca_pb2_grpc,
     checks_pb2_grpc,
     control_pb2_grpc,
+    disks_pb2_grpc,
     dispatcher_pb2_grpc,
     local_pb2_grpc,
     logs_pb2_grpc,
@@ -213,6 +214,7 @@ class Manager:
         tasks_pb2_grpc.add_TasksServicer_to_server(TaskCalls(self.store, self._node_calls), server)
         audit_pb2_grpc.add_AuditServicer_to_server(self._audit, server)
         users_pb2_grpc.add_UsersServicer_to_server(Users(self.store, note=self._audit.note), server)
+        disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self._node_calls), server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkCheckCalls(self.store, self._node_calls), server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(UpgradeCalls(self.store, self._node_calls), server)

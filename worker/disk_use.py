@@ -1,4 +1,4 @@
-"""What containers have written to their own file systems, in bytes, measured step by step at each scrape.
+"""What containers have written to the disk, in bytes: on request, and step by step at each scrape.
 
 Counting a million files takes seconds, for which no scrape should wait: each one continues for a moment where the last
 one stopped, and returns each container's last complete result.
@@ -7,7 +7,10 @@ one stopped, and returns each container's last complete result.
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
+
+from flota.v1.local_pb2 import GetDiskUsageResponse
 
 # Seconds that one step may take, and after which a container is counted again.
 _MOMENT = 0.05
@@ -49,6 +52,24 @@ class DiskUse:
         return self._known
 
 
+def usage_of(state: Path) -> GetDiskUsageResponse:
+    """Volumes, logs and containers' files in the state directory, and its file system. Blocks. Raises OSError."""
+    disk = os.statvfs(state)
+    usage = GetDiskUsageResponse(
+        volumes=sum(_sizes(state / "volumes")),
+        logs=sum(_sizes(state / "shipping")),
+        disk_used=(disk.f_blocks - disk.f_bavail) * disk.f_frsize,
+        disk_total=disk.f_blocks * disk.f_frsize,
+    )
+    for task in (state / "tasks").iterdir():
+        usage.containers += sum(_sizes(task / "upper"))
+        usage.volumes += sum(_sizes(task / "volumes"))
+        # The task may be removed meanwhile.
+        with suppress(OSError):
+            usage.logs += sum(path.stat().st_blocks * _BLOCK for path in task.glob("log*"))
+    return usage
+
+
 def _sizes(top: Path) -> Iterator[int]:
     """Of everything below, files with several names once; what goes meanwhile is left out."""
     seen: set[int] = set()
@@ -65,7 +86,9 @@ def _sizes(top: Path) -> Iterator[int]:
             except OSError:
                 continue
             if entry.is_dir(follow_symlinks=False):
-                waiting.append(entry.path)
+                # What a volume's driver has mounted is on another disk, or on a server.
+                if not os.path.ismount(entry.path):
+                    waiting.append(entry.path)
             elif status.st_nlink > 1:
                 if status.st_ino in seen:
                     continue

@@ -119,6 +119,7 @@ class Enrolment:
         port = await serving.serve(shared, self.identity, host, self.session.image_access, stack)
         self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
         self._images.nodes = OtherNodes(self.identity, self.session.image_holders)
+        self._images.ask_for_needs(self.session.needed_images)
         stack.callback(self._images.leave_cluster)
         await self._logs.start()
         stack.push_async_callback(self._logs.stop)

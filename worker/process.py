@@ -28,6 +28,8 @@ from flota.v1.dispatcher_pb2 import AttachNetworkRequest, SessionMessage
 from flota.v1.local_pb2 import (
     AgentStatusRequest,
     AgentStatusResponse,
+    GetDiskUsageRequest,
+    GetDiskUsageResponse,
     HandOverRequest,
     HandOverResponse,
     ListLocalTasksRequest,
@@ -51,11 +53,13 @@ from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
 from flota.worker.container_metrics import ContainerMetrics, Observer
+from flota.worker.disk_use import usage_of
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
 from flota.worker.enrolment import Enrolment
 from flota.worker.handover import PATIENCE, Handover
 from flota.worker.images.calls import ImageCalls
+from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.store import ImageStore
 from flota.worker.logs import TaskLog
@@ -99,6 +103,13 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
         """Never fails."""
         return self._worker.status()
 
+    async def GetDiskUsage(self, request: GetDiskUsageRequest, context: Any) -> GetDiskUsageResponse:
+        """Raises OSError."""
+        usage = await asyncio.to_thread(usage_of, Path(self._worker.config.state_directory))
+        usage.images = self.image_store.layers_size
+        usage.build_cache = await self.builder.cache_size()
+        return usage
+
     async def ListTasks(self, request: ListLocalTasksRequest, context: Any) -> ListLocalTasksResponse:
         """Never fails; empty on a machine in no cluster."""
         return ListLocalTasksResponse(tasks=self._worker.tasks(), containers=self._worker.containers())
@@ -131,6 +142,7 @@ class Worker:
         state, run = Path(config.state_directory), Path(config.run_directory)
         rules = Rules(config.image_max_age_seconds, config.image_disk_high, config.image_disk_low)
         self._images = ImageStore(state / "images", insecure_registries=config.insecure_registries, rules=rules)
+        self._images.ask_for_needs(needs_unknown)
         self._runtime = Runtime(
             run_directory=run,
             state_directory=state,
@@ -226,6 +238,7 @@ class Worker:
     async def _forget_cluster(self) -> None:
         """The machine is in no cluster (any longer): take away what is here of one."""
         self.session_messages.forget()
+        self._images.ask_for_needs(no_needs)
         self._node.labels = {}
         SavedNetworks(Path(self.config.run_directory)).discard()
         await close_door(Path(self.config.run_directory) / "door")

@@ -50,6 +50,7 @@ COMMANDS = dict(
         _command("dashboard", "Open the dashboard in a browser"),
         _command("monitoring", "Monitor the swarm with Prometheus and Grafana"),
         _command("image", "Manage images on this node"),
+        _command("system", "Show the disk usage of nodes", "system_df"),
         _command("backup", "Back up the swarm's state, or restore it"),
         _command("upgrade", "Upgrade all nodes, one after the other"),
         _command("user", "Manage users, who have roles and certificates"),

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from flota.v1.audit_pb2_grpc import AuditAsyncStub
     from flota.v1.checks_pb2_grpc import NetworkChecksAsyncStub
     from flota.v1.control_pb2_grpc import ControlAsyncStub
+    from flota.v1.disks_pb2_grpc import NodeDisksAsyncStub
     from flota.v1.local_pb2 import InfoResponse
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
     from flota.v1.logs_pb2_grpc import LogsAsyncStub
@@ -138,6 +139,13 @@ class Session:
         from flota.v1.tasks_pb2_grpc import TasksStub
 
         return TasksStub(self.channel)
+
+    @functools.cached_property
+    def disks(self) -> NodeDisksAsyncStub:
+        """Calls for images and disks of other nodes."""
+        from flota.v1.disks_pb2_grpc import NodeDisksStub
+
+        return NodeDisksStub(self.channel)
 
     @functools.cached_property
     def volumes(self) -> NodeVolumesAsyncStub:

@@ -139,7 +139,9 @@ def socket_server(node: Node) -> grpc.aio.Server:
             # On a worker, its own tasks only: managers answer for other nodes.
             ForwardedServices(service_paths("Tasks"), lambda: _for_tasks(node), _GONE.format("manager or worker")),
             ForwardedServices(
-                service_paths("Control", "Logs", "NetworkChecks", "NodeUpgrades", "NodeVolumes", "Users", "Audit"),
+                service_paths(
+                    "Control", "Logs", "NetworkChecks", "NodeDisks", "NodeUpgrades", "NodeVolumes", "Users", "Audit"
+                ),
                 lambda: node.require_manager().channel,
                 _GONE.format("manager"),
                 lambda: node.require_manager().channel_within(_START_LIMIT),

@@ -7,6 +7,7 @@ from typing import Any
 
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.image_holders import IDS_SINCE
+from flota.manager.dispatcher.needed_images import NeededImages
 from flota.manager.dispatcher.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
@@ -44,6 +45,8 @@ from flota.v1.images_pb2 import (
     GetImageAccessResponse,
     GetImageHoldersRequest,
     GetImageHoldersResponse,
+    GetNeededImagesRequest,
+    GetNeededImagesResponse,
 )
 from flota.v1.objects_pb2 import NodeUsage
 from flota.v1.types_pb2 import Peer
@@ -69,6 +72,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         `credential_helpers` see registry_auth.py, `unreachable` the nodes of managers that do not answer."""
         self._store = store
         self._helpers = Helpers(credential_helpers or {})
+        self._needed_images = NeededImages(store)
         self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id, unreachable)
         self._term: Term | None = None
 
@@ -192,6 +196,11 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         if caller.kind == Kind.CALLER_WORKER and not term.runs(caller.node_id, request.reference):
             return GetImageHoldersResponse()
         return term.images.find(request.reference, caller.node_id)
+
+    async def GetNeededImages(self, request: GetNeededImagesRequest, context: Any) -> GetNeededImagesResponse:
+        """Raises Unavailable."""
+        await self._fresh()
+        return GetNeededImagesResponse(references=await self._needed_images.among(request.references))
 
     async def GetImageAccess(self, request: GetImageAccessRequest, context: Any) -> GetImageAccessResponse:
         """Raises Unavailable."""

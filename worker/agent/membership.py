@@ -209,6 +209,14 @@ class Membership:
             _log.warning("no registry credentials from managers", task=task_id, reason=str(error))
             return ""
 
+    async def needed_images(self, references: list[str]) -> list[str] | None:
+        """Those that services use or can be rolled back to; None if no manager says."""
+        try:
+            return await self._now().needed_images(references)
+        except FlotaError as error:
+            _log.warning("managers do not say which images services need", reason=str(error))
+            return None
+
     async def image_holders(self, reference: str) -> GetImageHoldersResponse:
         """Which nodes have an image. Raises FlotaError."""
         return await self._now().image_holders(reference)

@@ -29,7 +29,13 @@ from flota.v1.dispatcher_pb2 import (
     UpdateTaskStatusRequest,
 )
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
-from flota.v1.images_pb2 import GetImageAccessRequest, GetImageHoldersRequest, GetImageHoldersResponse, HeldImages
+from flota.v1.images_pb2 import (
+    GetImageAccessRequest,
+    GetImageHoldersRequest,
+    GetImageHoldersResponse,
+    GetNeededImagesRequest,
+    HeldImages,
+)
 from flota.v1.objects_pb2 import NodeDescription
 from flota.worker.agent.assignments import Assembly, Assigned, Gap
 from flota.worker.agent.description import Description
@@ -131,6 +137,11 @@ class Session:
         """Credentials from managers' helpers for the registry of a task's image; may be empty. Raises FlotaError."""
         request = GetRegistryAuthRequest(session_id=self.id, task_id=task_id)
         return (await reply(self._stub.GetRegistryAuth(request, timeout=_HELPER_LIMIT))).registry_auth
+
+    async def needed_images(self, references: list[str]) -> list[str]:
+        """Those that services use or can be rolled back to. Raises FlotaError."""
+        request = GetNeededImagesRequest(references=references)
+        return list((await reply(self._stub.GetNeededImages(request, timeout=_FIRST_WORD_LIMIT))).references)
 
     async def image_holders(self, reference: str) -> GetImageHoldersResponse:
         """Which nodes have an image, by its id or a name with its tag. Raises FlotaError."""

@@ -145,6 +145,10 @@ class Builder:
             answer.used_at.FromMilliseconds(int(used * 1000))
         return answer
 
+    async def cache_size(self) -> int:
+        """Bytes of the cache that no image shares."""
+        return self._images.steps_own_size + await self._mounts.size()
+
     async def prune_cache(self) -> int:
         """Remove the cache but for what running builds use; the bytes freed. Raises ResourceExhausted, Internal."""
         with as_api_errors():

@@ -138,7 +138,7 @@ async def _execute(
                 tmpfs = Mount(target=target, tmpfs_size_bytes=mount.size, read_only=read_only, tmpfs_options=["exec"])
                 placed[target] = mount_config.tmpfs(tmpfs)
             elif mount.type == "ssh":
-                agent = _agent(await build.client.ssh_agent(mount.id), space.directory(), mount)
+                agent = forwarded_agent(await build.client.ssh_agent(mount.id), space.directory(), mount)
                 socket = await stack.enter_async_context(agent)
                 placed[target] = await space.share(target, socket.parent, socket.name)
                 variables.setdefault("SSH_AUTH_SOCK", target)
@@ -208,7 +208,7 @@ async def _caches(
 
 
 @asynccontextmanager
-async def _agent(agent: str, directory: Path, mount: RunMount) -> AsyncIterator[Path]:
+async def forwarded_agent(agent: str, directory: Path, mount: RunMount) -> AsyncIterator[Path]:
     """A socket with the mount's owner and mode, which leads to an SSH agent."""
     conversations: set[asyncio.Task[None]] = set()
 

@@ -7,7 +7,6 @@ import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -18,7 +17,7 @@ from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import PruneImagesResponse, RemoveImageResponse
 from flota.worker.images import gc_policy
 from flota.worker.images.config import ImageConfig
-from flota.worker.images.errors import ImageInUse, ImageNotFound, as_api_errors
+from flota.worker.images.errors import ImageInUse, as_api_errors
 from flota.worker.images.gc_policy import CacheMount, Disk, Rules
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
@@ -29,6 +28,8 @@ from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
 _log = structlog.get_logger("images")
 # Seconds between collections: at most, and at least if `max_age` is short.
 _COLLECT_EVERY, _COLLECT_LEAST = 60.0, 1.0
+_NEEDED = "needed by services or their rollbacks"
+_PERHAPS_NEEDED = "no manager says whether services need them (`flota image rm` removes them anyway)"
 
 
 class CacheMounts(Protocol):
@@ -44,7 +45,17 @@ class CacheMounts(Protocol):
         """Delete those of them that no build uses."""
 
 
-async def _unknown() -> Collection[str] | None:
+# Which of these ids, digests and full names services use or can be rolled back to; None if that is not known.
+Needs = Callable[[list[str]], Awaitable[Collection[str] | None]]
+
+
+async def no_needs(references: list[str]) -> Collection[str] | None:
+    """On a node that is in no cluster."""
+    return ()
+
+
+async def needs_unknown(references: list[str]) -> Collection[str] | None:
+    """While a node has no session with its managers."""
     return None
 
 
@@ -63,8 +74,7 @@ class ImageReferences:
         self._users: dict[str, tuple[str, ...]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.cache_mounts: CacheMounts | None = None
-        # The images that services use or can be rolled back to, as their specs name them; None if that is not known.
-        self.of_services: Callable[[], Awaitable[Collection[str] | None]] = _unknown
+        self.needs: Needs = no_needs
 
     async def stop(self) -> None:
         """Wait for removals in progress."""
@@ -131,8 +141,9 @@ class ImageReferences:
     ) -> PruneImagesResponse:
         """Remove images that no task uses and that are `wanted`; those with tags only if `all`.
 
-        `only` are the ids of images that may be removed; None = any.
+        `only` are the ids of images that may be removed; None = any. Those stay that services need and no registry has.
         """
+        needed = await self._needed()
         async with self._index.changing:
             index = self._index.newest()
             held = self._held()
@@ -144,7 +155,12 @@ class ImageReferences:
                 and (all or not record.tags)
                 and wanted(record, self._index.configs[image_id])
             ]
+            kept = gc_policy.irreplaceable(index, needed).intersection(going)
+            going = [image_id for image_id in going if image_id not in kept]
             answer = PruneImagesResponse(reclaimed_bytes=gc_policy.freed(index, going))
+            if kept:
+                why = _NEEDED if needed is not None else _PERHAPS_NEEDED
+                answer.note = f"kept {len(kept)} image{'s' * (len(kept) > 1)} that no registry has: {why}"
             for image_id in going:
                 record = index.images[image_id]
                 names = sorted(record.tags | record.digests)
@@ -181,8 +197,11 @@ class ImageReferences:
             await self.collect(rules)
             await self._layers.until_deleted()
 
-    async def collect(self, rules: Rules) -> list[str]:
-        """Remove what the policy chooses by these rules; the ids, keys and names."""
+    async def collect(self, rules: Rules, *, urgent: bool = False) -> list[str]:
+        """Remove what the policy chooses by these rules; the ids, keys and names.
+
+        `urgent`: a task cannot get its image otherwise, so those that services need go, too, if a registry has them.
+        """
         # What is being deleted must not be counted as used.
         await self._layers.until_deleted()
         disk = await asyncio.to_thread(self._disk)
@@ -192,10 +211,11 @@ class ImageReferences:
         now = time.time()
         # The managers are asked only if an image is at stake.
         at_stake = gc_policy.garbage(self._index.newest(), self._held(), mounts, rules, disk, now).images
-        named = await self.of_services() if at_stake else None
+        needed = await self._needed() if at_stake else None
         async with self._index.changing:
             index = self._index.newest()
-            gone = gc_policy.garbage(index, self._held() | self._needed(named), mounts, rules, disk, now)
+            kept = gc_policy.irreplaceable(index, needed) if needed is None or urgent else needed
+            gone = gc_policy.garbage(index, self._held() | kept, mounts, rules, disk, now)
             if gone.images or gone.steps:
                 size = gc_policy.freed(index, gone.images, gone.steps)
                 _log.info("removing unused images", images=gone.images, build_steps=len(gone.steps), bytes=size)
@@ -214,16 +234,19 @@ class ImageReferences:
         uses = there.last_uses().items()
         return {name: CacheMount(used, await there.size(name) if with_sizes else 0) for name, used in uses}
 
-    def _needed(self, named: Collection[str] | None) -> set[str]:
-        """The images that `of_services` has named. Without its answer, all that were made or loaded here."""
-        catalogue = self._index.catalogue
-        if named is None:
-            return {image_id for image_id, record in catalogue.index.images.items() if not record.pulled}
-        found = set()
-        for reference in named:
-            with suppress(ImageNotFound):
-                found.add(catalogue.find(reference).image.id)
-        return found
+    async def _needed(self) -> set[str] | None:
+        """The images that services use or can be rolled back to; None if that is not known."""
+        known = {
+            image_id: {image_id, *record.tags, *(name.rpartition("@")[2] for name in record.digests)}
+            for image_id, record in self._index.catalogue.index.images.items()
+        }
+        answer = await self.needs([name for names in known.values() for name in names])
+        if answer is None:
+            return None
+        needed = set(answer)
+        # Nobody was asked about those that have come meanwhile.
+        images = self._index.catalogue.index.images
+        return {image_id for image_id in images if image_id not in known or known[image_id] & needed}
 
     def _disk(self) -> Disk:
         there = os.statvfs(self._directory)

@@ -13,8 +13,6 @@ from flota.worker.images.index import ImageRecord, Index
 
 # Seconds for which an image stays even when the disk is full: a task may be about to use it.
 MOMENT = 120.0
-# The same for one whose name a newer image has taken: only a deploy that has just looked the name up can still want it.
-_REPLACED_MOMENT = 10.0
 # Seconds for which cached steps and cache mounts stay without use.
 CACHE_AGE = 7 * 86_400.0
 
@@ -84,7 +82,8 @@ def garbage(
         age = now - used
         layers: Sequence[str] = ()
         if (image := index.images.get(name)) is not None:
-            is_settled = age > (_REPLACED_MOMENT if image.replaced and not image.tags else MOMENT)
+            # No task is about to use one whose name a newer image has taken, and builds may follow each other quickly.
+            is_settled = age > MOMENT or (image.replaced and not image.tags and not image.digests)
             if (image.pulled and 0 < rules.max_age < age) or (wanted > 0 and is_settled):
                 found.images.append(name)
                 layers = image.layers
@@ -101,6 +100,17 @@ def garbage(
     steps = ((key, index.steps[key]) for key in found.steps)
     found.steps = [key for key, step in steps if not users[step.layer] or now - step.used > CACHE_AGE]
     return found
+
+
+def irreplaceable(index: Index, needed: Collection[str] | None) -> set[str]:
+    """Those of the `needed` images (None: any may be) that no registry has."""
+    return {
+        image_id
+        for image_id, one in index.images.items()
+        # An image from another node has its id where others have a registry's digest.
+        if (needed is None or image_id in needed)
+        and not (one.pulled and any(not name.endswith(image_id) for name in one.digests))
+    }
 
 
 def freed(index: Index, image_ids: Sequence[str], keys: Sequence[str] = ()) -> int:

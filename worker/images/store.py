@@ -33,7 +33,7 @@ from flota.worker.images.committing import Commit, CommitOptions
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import TarContents
 from flota.worker.images.errors import ImageNotFound, RegistryUnavailable, RegistryUnreachable, as_api_errors
-from flota.worker.images.garbage_collection import CacheMounts, ImageReferences
+from flota.worker.images.garbage_collection import CacheMounts, ImageReferences, Needs, needs_unknown
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.importing import Import
 from flota.worker.images.index import ImageRecord
@@ -169,7 +169,7 @@ class ImageStore:
             raise ImageNotFound(f"no such image: {reference} (on this node, and {error})") from None
         except ResourceExhausted:
             halves = await self._partial_blobs.collect(0)
-            if not await self._references.collect(replace(self._rules, high=1, low=0)) and not halves:
+            if not await self._references.collect(replace(self._rules, high=1, low=0), urgent=True) and not halves:
                 raise
             await self._layers.until_deleted()
             return await self.pull(reference, auth)
@@ -269,8 +269,14 @@ class ImageStore:
 
     @property
     def layers_size(self) -> int:
-        """Bytes of all layers."""
-        return sum(layer.size for layer in self._index.catalogue.index.layers.values())
+        """Bytes of the layers of all images."""
+        index = self._index.catalogue.index
+        return sum(layer.size for layer in index.without((), index.steps).layers.values())
+
+    @property
+    def steps_own_size(self) -> int:
+        """Bytes of the layers that only cached steps have."""
+        return sum(layer.size for layer in self._index.catalogue.index.layers.values()) - self.layers_size
 
     def describe(self, image_id: str) -> Image:
         """An image as an API message. Raises ImageNotFound."""
@@ -296,9 +302,14 @@ class ImageStore:
         self._index.changed = changed
         changed()
 
+    def ask_for_needs(self, needs: Needs) -> None:
+        """From now on `needs` says which images services need."""
+        self._references.needs = needs
+
     def leave_cluster(self) -> None:
         """Called when this node leaves its cluster."""
         self.nodes = None
+        self.ask_for_needs(needs_unknown)
         self._index.changed = lambda: None
 
     # Adding, removing and exporting images.

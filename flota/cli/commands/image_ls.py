@@ -41,6 +41,7 @@ _NONE = "<none>"
     ],
 )
 @click.option("-a", "--all", "_everything", is_flag=True, help="Only for Docker's sake: all are shown.", hidden=True)
+@click.option("--all-nodes", is_flag=True, help="List the images of all nodes.")
 @click.option("--digests", is_flag=True, help="Show digests.")
 @filter_option(*_FILTERS)
 @format_option
@@ -56,22 +57,34 @@ async def ls(
     no_trunc: bool,
     quiet: bool,
     digests: bool,
+    all_nodes: bool,
     _everything: bool,
 ) -> None:
-    """List the images on this node."""
+    """List the images on this node, or on all."""
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
+    from flota.cli.all_nodes import Answers, ask_all
+    from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import ListImagesRequest
 
-    answer = await session.agent.ListImages(ListImagesRequest())
-    images = sorted(answer.images, key=lambda image: image.created_at.ToNanoseconds(), reverse=True)
-    rows = [row for image in images if _passes(image, wanted) for row in _rows(image, wanted, no_trunc)]
+    if all_nodes:
+        answers = await ask_all(session, lambda node_id: session.disks.ListImages(NodeDiskRequest(node_id=node_id)))
+    else:
+        answers = Answers([("", await session.agent.ListImages(ListImagesRequest()))])
+    rows = [
+        {"Node": node, **row} if all_nodes else row
+        for node, answer in answers.given
+        for image in sorted(answer.images, key=lambda image: image.created_at.ToNanoseconds(), reverse=True)
+        if _passes(image, wanted)
+        for row in _rows(image, wanted, no_trunc)
+    ]
     if quiet and not form:
         for shown in dict.fromkeys(row["ID"] for row in rows):
             click.echo(shown)
-        return
-    columns = (*_COLUMNS[:2], _DIGEST, *_COLUMNS[2:]) if digests else _COLUMNS
-    print_rows(columns, rows, form, more_headers=_MORE)
+    else:
+        columns = (*_COLUMNS[:2], _DIGEST, *_COLUMNS[2:]) if digests else _COLUMNS
+        print_rows((Column("Node", "NODE"), *columns) if all_nodes else columns, rows, form, more_headers=_MORE)
+    answers.require_all()
 
 
 def _passes(image: Image, wanted: Filters) -> bool:

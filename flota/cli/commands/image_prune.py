@@ -20,15 +20,22 @@ _FILTERS = ("until", "label")
 @click.option("-a", "--all", "everything", is_flag=True, help="Remove all unused images, not just untagged ones.")
 @filter_option(*_FILTERS, short=False)
 @click.option("--build-cache", is_flag=True, help="Remove the build cache, too.")
+@click.option("--all-nodes", is_flag=True, help="Prune on all nodes.")
 @force_option
 @talks
-async def prune(session: Session, everything: bool, filters: tuple[str, ...], build_cache: bool, force: bool) -> None:
+async def prune(
+    session: Session, everything: bool, filters: tuple[str, ...], build_cache: bool, all_nodes: bool, force: bool
+) -> None:
     """Remove images that no task on this node needs; without --all only those that have no name.
+
+    Images stay that a service uses or can be rolled back to, unless a registry has them.
 
     --filter until=168h: only those that were pulled and last needed longer ago.
     """
+    from flota.cli.all_nodes import Answers, ask_all
     from flota.client.human import decimal_size
-    from flota.v1.local_pb2 import PruneBuildCacheRequest, PruneImagesRequest
+    from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
+    from flota.v1.local_pb2 import PruneBuildCacheRequest, PruneImagesRequest, PruneImagesResponse
 
     wanted = Filters(filters, _FILTERS)
     request = PruneImagesRequest(all=everything, labels=wanted.label_map("label"))
@@ -37,14 +44,30 @@ async def prune(session: Session, everything: bool, filters: tuple[str, ...], bu
     what = "all images that no task needs" if everything else "all images without a name that no task needs"
     if build_cache:
         what += ", and the cache of builds,"
-    if not confirmed(f"This will remove {what} on this node.", force):
+    if not confirmed(f"This will remove {what} on {'every' if all_nodes else 'this'} node.", force):
         return
-    answer = await session.agent.PruneImages(request)
-    for name in answer.untagged:
-        click.echo(f"untagged: {name}")
-    for image_id in answer.deleted:
-        click.echo(f"deleted: {image_id}")
-    reclaimed = answer.reclaimed_bytes
-    if build_cache:
-        reclaimed += (await session.agent.PruneBuildCache(PruneBuildCacheRequest())).reclaimed_bytes
-    click.echo(f"Total reclaimed space: {decimal_size(reclaimed)}")
+
+    async def prune_there(node_id: str) -> PruneImagesResponse:
+        answer = await session.disks.PruneImages(PruneNodeImagesRequest(node_id=node_id, request=request))
+        if build_cache:
+            cache = await session.disks.PruneBuildCache(NodeDiskRequest(node_id=node_id))
+            answer.reclaimed_bytes += cache.reclaimed_bytes
+        return answer
+
+    if all_nodes:
+        answers = await ask_all(session, prune_there)
+    else:
+        here = await session.agent.PruneImages(request)
+        if build_cache:
+            here.reclaimed_bytes += (await session.agent.PruneBuildCache(PruneBuildCacheRequest())).reclaimed_bytes
+        answers = Answers([("", here)])
+    for node, answer in answers.given:
+        where = f"{node}: " if node else ""
+        for name in answer.untagged:
+            click.echo(f"{where}untagged: {name}")
+        for image_id in answer.deleted:
+            click.echo(f"{where}deleted: {image_id}")
+        if answer.note:
+            click.echo(f"{where}{answer.note}", err=True)
+    click.echo(f"Total reclaimed space: {decimal_size(sum(answer.reclaimed_bytes for _, answer in answers.given))}")
+    answers.require_all()

@@ -7,8 +7,6 @@ import base64
 import codecs
 from collections.abc import AsyncIterator
 
-import grpc
-import grpc.aio
 from aiohttp import web
 
 from flota.gateway import selection
@@ -119,7 +117,7 @@ async def cancel(call: Call) -> web.StreamResponse:
 
 
 async def prune(call: Call) -> web.StreamResponse:
-    """Remove the whole build cache, unless a build runs or the client keeps one of this size.
+    """Remove the whole build cache, unless the client keeps one of this size.
 
     `docker system prune` calls this, too.
     """
@@ -133,11 +131,7 @@ async def prune(call: Call) -> web.StreamResponse:
     )
     # It has no labels.
     if goes and "label" not in wanted and selection.select(selection.BUILD_CACHE, wanted, [cache], cache):
-        try:
-            gone = (await call.backend.agent.PruneBuildCache(PruneBuildCacheRequest())).reclaimed_bytes
-        except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
-                raise
+        gone = (await call.backend.agent.PruneBuildCache(PruneBuildCacheRequest())).reclaimed_bytes
     return answer({"CachesDeleted": [shapes.CACHE] if gone else None, "SpaceReclaimed": gone})
 
 

@@ -35,6 +35,7 @@ NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVo
 _ADMIN = """
 Tasks/Exec Tasks/Attach
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
+NodeDisks/ListImages NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/GetDiskUsage
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
 """
@@ -51,7 +52,7 @@ Agent/ResolveImage Agent/CheckRegistryAuth Agent/ListVolumes
 """
 _ADMIN_HERE = """
 Agent/LoadImage Agent/ImportImage Agent/BuildImage Agent/PullImage Agent/RemoveImage Agent/TagImage Agent/SaveImage
-Agent/PushImage Agent/PruneImages Agent/PruneBuildCache
+Agent/PushImage Agent/PruneImages Agent/PruneBuildCache Agent/GetDiskUsage
 Agent/CreateVolume Agent/RemoveVolume Agent/PruneVolumes
 Containers/CreateContainer Containers/StartContainer Containers/StopContainer Containers/RenameContainer
 Containers/ConnectContainer Containers/UpdateContainer Containers/RemoveContainer Containers/PauseContainer

@@ -247,6 +247,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.FromString,
                 _registered_method=True)
+        self.GetNeededImages = channel.unary_unary(
+                '/flota.v1.Dispatcher/GetNeededImages',
+                request_serializer=flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_images__pb2.GetNeededImagesResponse.FromString,
+                _registered_method=True)
         self.GetImageAccess = channel.unary_unary(
                 '/flota.v1.Dispatcher/GetImageAccess',
                 request_serializer=flota_dot_v1_dot_images__pb2.GetImageAccessRequest.SerializeToString,
@@ -347,6 +352,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetNeededImages(self, request, context):
+        """Which of its images a node must not remove.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetImageAccess(self, request, context):
         """Whether a node that asks the caller for an image may have it.
         """
@@ -416,6 +428,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.GetImageHolders,
                     request_deserializer=flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.FromString,
                     response_serializer=flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.SerializeToString,
+            ),
+            'GetNeededImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetNeededImages,
+                    request_deserializer=flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_images__pb2.GetNeededImagesResponse.SerializeToString,
             ),
             'GetImageAccess': grpc.unary_unary_rpc_method_handler(
                     servicer.GetImageAccess,
@@ -747,6 +764,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/GetImageHolders',
             flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.SerializeToString,
             flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetNeededImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/GetNeededImages',
+            flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.SerializeToString,
+            flota_dot_v1_dot_images__pb2.GetNeededImagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -408,6 +408,11 @@ class AgentStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.PruneImagesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.PruneImagesResponse.FromString,
                 _registered_method=True)
+        self.GetDiskUsage = channel.unary_unary(
+                '/flota.v1.Agent/GetDiskUsage',
+                request_serializer=flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.FromString,
+                _registered_method=True)
         self.CheckRegistryAuth = channel.unary_unary(
                 '/flota.v1.Agent/CheckRegistryAuth',
                 request_serializer=flota_dot_v1_dot_local__pb2.CheckRegistryAuthRequest.SerializeToString,
@@ -564,6 +569,13 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetDiskUsage(self, request, context):
+        """What takes the space on this node's disk. Counts all files, which takes its time.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CheckRegistryAuth(self, request, context):
         """Whether the registry takes these credentials: PERMISSION_DENIED if it does not.
         """
@@ -703,6 +715,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.PruneImages,
                     request_deserializer=flota_dot_v1_dot_local__pb2.PruneImagesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.PruneImagesResponse.SerializeToString,
+            ),
+            'GetDiskUsage': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetDiskUsage,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.SerializeToString,
             ),
             'CheckRegistryAuth': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckRegistryAuth,
@@ -1205,6 +1222,33 @@ class Agent:
             '/flota.v1.Agent/PruneImages',
             flota_dot_v1_dot_local__pb2.PruneImagesRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.PruneImagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetDiskUsage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Agent/GetDiskUsage',
+            flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.GetDiskUsageResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -131,6 +131,8 @@ class AgentStub:
     SaveImage: _grpc.UnaryStreamMultiCallable[_local_pb2.SaveImageRequest, _local_pb2.SaveImageMessage]
     PushImage: _grpc.UnaryStreamMultiCallable[_local_pb2.PushImageRequest, _local_pb2.PushImageMessage]
     PruneImages: _grpc.UnaryUnaryMultiCallable[_local_pb2.PruneImagesRequest, _local_pb2.PruneImagesResponse]
+    GetDiskUsage: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetDiskUsageRequest, _local_pb2.GetDiskUsageResponse]
+    """What takes the space on this node's disk. Counts all files, which takes its time."""
     CheckRegistryAuth: _grpc.UnaryUnaryMultiCallable[_local_pb2.CheckRegistryAuthRequest, _local_pb2.CheckRegistryAuthResponse]
     """Whether the registry takes these credentials: PERMISSION_DENIED if it does not."""
     CreateVolume: _grpc.UnaryUnaryMultiCallable[_local_pb2.CreateVolumeRequest, _local_pb2.CreateVolumeResponse]
@@ -177,6 +179,8 @@ class AgentAsyncStub(AgentStub):
     SaveImage: _aio.UnaryStreamMultiCallable[_local_pb2.SaveImageRequest, _local_pb2.SaveImageMessage]  # type: ignore[assignment]
     PushImage: _aio.UnaryStreamMultiCallable[_local_pb2.PushImageRequest, _local_pb2.PushImageMessage]  # type: ignore[assignment]
     PruneImages: _aio.UnaryUnaryMultiCallable[_local_pb2.PruneImagesRequest, _local_pb2.PruneImagesResponse]  # type: ignore[assignment]
+    GetDiskUsage: _aio.UnaryUnaryMultiCallable[_local_pb2.GetDiskUsageRequest, _local_pb2.GetDiskUsageResponse]  # type: ignore[assignment]
+    """What takes the space on this node's disk. Counts all files, which takes its time."""
     CheckRegistryAuth: _aio.UnaryUnaryMultiCallable[_local_pb2.CheckRegistryAuthRequest, _local_pb2.CheckRegistryAuthResponse]  # type: ignore[assignment]
     """Whether the registry takes these credentials: PERMISSION_DENIED if it does not."""
     CreateVolume: _aio.UnaryUnaryMultiCallable[_local_pb2.CreateVolumeRequest, _local_pb2.CreateVolumeResponse]  # type: ignore[assignment]
@@ -322,6 +326,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.PruneImagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.PruneImagesResponse, _abc.Awaitable[_local_pb2.PruneImagesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetDiskUsage(
+        self,
+        request: _local_pb2.GetDiskUsageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.GetDiskUsageResponse, _abc.Awaitable[_local_pb2.GetDiskUsageResponse]]:
+        """What takes the space on this node's disk. Counts all files, which takes its time."""
 
     @_abc_1.abstractmethod
     def CheckRegistryAuth(

@@ -20,7 +20,8 @@ from flota.v1.local_pb2 import BuildImageRequest, ImportImageRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import SubordinateIds
 from flota.worker.building.builder import Builder, BuildSpec
-from flota.worker.images.store import ImageStore
+from flota.worker.images.gc_policy import Rules
+from flota.worker.images.store import NEVER, ImageStore
 from flota.worker.runtime import mounts
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import BUSYBOX
@@ -75,11 +76,11 @@ class Built:
 
 
 class Node:
-    def __init__(self, directory: Path, users: SubordinateIds | None = None) -> None:
+    def __init__(self, directory: Path, users: SubordinateIds | None = None, rules: Rules = NEVER) -> None:
         self.directory = directory
         self._runner = asyncio.Runner()
         self.run = self._runner.run
-        self.images = ImageStore(directory / "state/images")
+        self.images = ImageStore(directory / "state/images", rules=rules)
         self.runtime = Runtime(
             run_directory=directory / "run",
             state_directory=directory / "state",

@@ -8,13 +8,15 @@ import socketserver
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
 
 from flota.rpc.errors import FlotaError, InvalidArgument
+from flota.specs.dockerfile.mounts import parse_mount
+from flota.worker.building.run_step import forwarded_agent
 from tests.cluster.building.node import Link, Node, archive
 
 PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -232,3 +234,23 @@ def test_builds_wait_for_a_locked_cache_mount(node: Node) -> None:
         return await asyncio.gather(*(node.building(text, arguments={"N": n}) for n in "12"))
 
     assert len(node.run(both())) == 2
+
+
+def test_the_socket_of_an_ssh_mount_leads_to_the_agent(node: Node, tmp_path: Path) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write((await reader.read()).upper())
+        writer.close()
+
+    async def ask() -> bytes:
+        path = str(tmp_path / "real")
+        async with (
+            await asyncio.start_unix_server(answer, path),
+            forwarded_agent(path, tmp_path, parse_mount("type=ssh", str)) as it,
+        ):
+            reader, writer = await asyncio.open_unix_connection(it)
+            with closing(writer):
+                writer.write(b"keys?")
+                writer.write_eof()
+                return await reader.read()
+
+    assert node.run(ask()) == b"KEYS?"

@@ -1,0 +1,52 @@
+"""Asks every node of the swarm the same, through the managers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import grpc
+
+from flota.cli.failures import CommandFailed
+from flota.client.session import failure_of
+from flota.v1.control_pb2 import ListNodesRequest
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+T = TypeVar("T")
+# Limit of concurrent requests to nodes.
+_AT_ONCE = 32
+
+
+@dataclass
+class Answers(Generic[T]):
+    """Hostnames with the nodes' answers, sorted; and a line for each node that gave none."""
+
+    given: list[tuple[str, T]] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+
+    def require_all(self) -> None:
+        """Call it after the answers are shown. Raises CommandFailed."""
+        if self.failures:
+            raise CommandFailed("not all nodes answered: " + "; ".join(sorted(self.failures)))
+
+
+async def ask_all(session: Session, ask: Callable[[str], Awaitable[T]]) -> Answers[T]:
+    """`ask` gets a node's id. Raises AioRpcError if the nodes cannot be listed."""
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    answers: Answers[T] = Answers()
+    few = asyncio.Semaphore(_AT_ONCE)
+
+    async def one(node_id: str, name: str) -> None:
+        async with few:
+            try:
+                answers.given.append((name, await ask(node_id)))
+            except grpc.aio.AioRpcError as error:
+                answers.failures.append(f"{name}: {failure_of(error, session.host)}")
+
+    await asyncio.gather(*(one(node.id, node.description.hostname or node.id) for node in nodes))
+    answers.given.sort(key=lambda pair: pair[0])
+    return answers

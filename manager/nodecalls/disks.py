@@ -1,0 +1,43 @@
+"""The NodeDisks service on the leader: the node that is named answers."""
+
+from typing import Any, TypeVar
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import Message
+
+from flota.manager.nodecalls.calls import NodeCalls
+from flota.rpc.errors import InvalidArgument
+from flota.v1 import disks_pb2_grpc
+from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
+from flota.v1.local_pb2 import GetDiskUsageResponse, ListImagesResponse, PruneBuildCacheResponse, PruneImagesResponse
+
+M = TypeVar("M", bound=Message)
+
+
+class DiskCalls(disks_pb2_grpc.NodeDisksServicer):
+    """Register it on a manager's servers. All calls raise InvalidArgument, NotFound and Unavailable (the node), and
+    what the node's worker raises."""
+
+    def __init__(self, nodes: NodeCalls) -> None:
+        self._nodes = nodes
+
+    async def ListImages(self, request: NodeDiskRequest, context: Any) -> ListImagesResponse:
+        """The images of that node."""
+        return await self._ask(request.node_id, "ListImages", Empty(), ListImagesResponse)
+
+    async def PruneImages(self, request: PruneNodeImagesRequest, context: Any) -> PruneImagesResponse:
+        """Those of that node that nothing needs."""
+        return await self._ask(request.node_id, "PruneImages", request.request, PruneImagesResponse)
+
+    async def PruneBuildCache(self, request: NodeDiskRequest, context: Any) -> PruneBuildCacheResponse:
+        """The build cache of that node."""
+        return await self._ask(request.node_id, "PruneBuildCache", Empty(), PruneBuildCacheResponse)
+
+    async def GetDiskUsage(self, request: NodeDiskRequest, context: Any) -> GetDiskUsageResponse:
+        """What takes the space on that node."""
+        return await self._ask(request.node_id, "GetDiskUsage", Empty(), GetDiskUsageResponse)
+
+    async def _ask(self, node_id: str, method: str, request: Message, kind: type[M]) -> M:
+        if not node_id:
+            raise InvalidArgument("node_id is missing: which node?")
+        return await self._nodes.ask(node_id, f"/flota.v1.Agent/{method}", request, kind)

@@ -1,0 +1,66 @@
+"""Builds on a disk that has room for a few of them, and removal on one that is full."""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from flota.worker.images.garbage_collection import needs_unknown
+from flota.worker.images.gc_policy import Rules
+from flota.worker.images.index import Index
+from flota.worker.runtime import mounts
+from tests.cluster.building.node import Node
+from tests.cluster.runtime.world import private_mounts
+
+DOCKERFILE = "FROM busybox\nRUN date >/slow\nCOPY data /"
+
+
+@pytest.fixture
+def small(tmp_path: Path) -> Iterator[Node]:
+    with private_mounts():
+        (tmp_path / "state").mkdir()
+        mounts.mount("tmpfs", tmp_path / "state", "tmpfs", 0, "size=16m")
+        node = Node(tmp_path, rules=Rules())
+        try:
+            yield node
+        finally:
+            node.close()
+
+
+@pytest.mark.parametrize("count", [25, pytest.param(1000, marks=[pytest.mark.soak, pytest.mark.timeout(1800)])])
+def test_builds_go_on_and_what_services_need_stays(small: Node, count: int) -> None:
+    built: list[str] = []
+
+    async def needs(references: list[str]) -> list[str]:
+        return [one for one in references if one in (built[0], *built[-2:])]
+
+    small.images.ask_for_needs(needs)
+    for _ in range(count):
+        one = small.build(DOCKERFILE, {"data": os.urandom(1 << 20)}, references=["app"])
+        assert one.output.count("Using cache") == bool(built)
+        built.append(one.id)
+    assert {built[0], *built[-2:]} <= {image.id for image in small.images.images()}
+
+
+def test_a_full_disk_is_pruned_but_not_of_what_may_be_needed(small: Node) -> None:
+    first, second = (small.build(DOCKERFILE, {"data": os.urandom(1 << 20)}).id for _ in range(2))
+
+    def fill() -> None:
+        with suppress(OSError), (small.directory / "state/junk").open("ab", buffering=0) as junk:
+            while True:
+                junk.write(bytes(4096))
+
+    fill()
+    small.images.ask_for_needs(needs_unknown)
+    answer = small.run(small.images.prune(lambda record, config: True, all=False))
+    assert not answer.deleted
+    assert answer.note.startswith("kept 2 images that no registry has: no manager says")
+    for image in (first, second):
+        fill()
+        assert image in small.run(small.images.remove(image)).deleted
+    fill()
+    assert small.run(small.builder.prune_cache()) > 2 << 20
+    index = Index.read(small.directory / "state/images/index.json")
+    assert (len(index.images), len(index.layers), index.steps) == (1, 1, {})

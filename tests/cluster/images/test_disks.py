@@ -1,0 +1,45 @@
+"""Pruning on all nodes, and what rollbacks need."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab
+
+pytestmark = pytest.mark.timeout(600)
+COMPOSE = "services: {web: {image: app, build: ., command: sleep 999, deploy: {replicas: 0}}}"
+
+
+def test_a_prune_on_all_nodes_keeps_what_rollbacks_need(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    m1, m2 = make_lab(2).nodes.values()
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY data /\n")
+    (tmp_path / "compose.yml").write_text(COMPOSE)
+
+    def change() -> None:
+        (tmp_path / "data").write_bytes(os.urandom(1_000_000))
+
+    def images() -> set[str]:
+        return set(m1.flota("image", "ls", "--all-nodes", "--no-trunc", "--format", "{{.Node}} {{.ID}}").splitlines())
+
+    change()
+    m1.flota("stack", "deploy", "--build", "-c", str(tmp_path / "compose.yml"), "shop")
+    deployed = m1.flota("image", "ls", "-q", "--no-trunc", "app").strip()
+    # Only the stack's revision names it now.
+    m1.flota("service", "rm", "shop_web")
+    built = []
+    for node in (m1, m1, m1, m2):
+        change()
+        built.append(node.flota("image", "build", "-q", "-t", "app", str(tmp_path)).strip())
+    m1.flota("service", "create", "-d", "--name", "one", "--replicas", "0", f"app@{built[0]}")
+    m1.flota("service", "update", "-d", "--image", "busybox", "one")
+    before = images()
+    said = m1.flota("image", "prune", "--all-nodes", "--all", "--force")
+    assert before - images() == {f"m1 {built[1]}", f"m1 {built[2]}", f"{m2.name} {built[3]}"}
+    assert f"m1 {deployed}" in images()
+    assert f"{m2.name}: deleted: {built[3]}" in said
+    usage = ("system", "df", "--format", "{{.Node}} {{.BuildCache}}")
+    assert m1.flota(*usage).splitlines() == ["m1 2MB", f"{m2.name} 1MB"]
+    m1.flota("image", "prune", "--all-nodes", "--build-cache", "--force")
+    assert m1.flota(*usage).splitlines() == ["m1 0B", f"{m2.name} 0B"]
