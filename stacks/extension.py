@@ -11,7 +11,7 @@ from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.routes import parse_route, route_text
-from flota.specs.syntax.traefik import read_labels
+from flota.specs.syntax.traefik import routes_of_labels
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
 from flota.specs.words import word, words
 from flota.stacks.compose.tree import Map, Spot
@@ -20,6 +20,8 @@ from flota.v1.types_pb2 import Balance, ConfigChange, HealthConfig, PlacementStr
 
 EXTENSION = "x-flota"
 _PHASES: Final = ("update", "rollback")
+# Among `routes`: also those of the labels for Traefik.
+LABELS = "@labels"
 
 
 def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
@@ -32,7 +34,7 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
     spec.stopped = said.get("stopped", False)
     for index, text in enumerate(said.get("routes", ())):
         try:
-            spec.routes.append(parse_route(text))
+            spec.routes.extend([] if text == LABELS else [parse_route(text)])
         except BadValue as error:
             raise here.of(said, "routes").of(said["routes"], index).bad(error) from None
     if "sleep_after" in said:
@@ -89,9 +91,12 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
         tree["lost_after"] = lost_after_text(spec.lost_after)
     if spec.stopped:
         tree["stopped"] = True
-    if spec.routes:
-        tree["routes"] = [route_text(route) for route in spec.routes]
-    elif read_labels(spec.annotations.labels).routes:
-        # Omit routes that come from Traefik labels.
+    own = [route_text(route) for route in spec.routes if not route.HasField("router")]
+    if len(own) < len(spec.routes):
+        # The labels make the others again.
+        tree |= {"routes": [*own, LABELS]} if own else {}
+    elif own:
+        tree["routes"] = own
+    elif routes_of_labels(spec).routes:
         tree["routes"] = []
     return tree

@@ -29,6 +29,7 @@ TOOLS: dict[str, Path | str] = {
     "groff": "groff",
     "haproxy": CACHE / "haproxy/haproxy",
     "ip": "ip",
+    "haproxy-13": CACHE / "haproxy-13/haproxy",
     "iptables": "iptables-nft",
     "journald": "/lib/systemd/systemd-journald",
     "libfiu": CACHE / "fiu/fiu_posix_preload.so",
@@ -41,6 +42,7 @@ TOOLS: dict[str, Path | str] = {
     "skopeo": "skopeo",
     "ssh": "ssh",
     "sshd": CACHE / "ssh/sshd",
+    "traefik": CACHE / "traefik/bin/traefik",
     "zsh": "zsh",
 }
 

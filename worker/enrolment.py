@@ -169,6 +169,7 @@ class Enrolment:
             cdi.offered(self._runtime.described_devices.read()),
             self._door.silent_ports,
             _network_devices(),
+            door_faults=self._door.faults,
         )
 
     def _has_other_devices(self) -> bool:

@@ -40,6 +40,7 @@ COMMANDS = dict(
         _command("node", "Manage nodes, the machines of the swarm"),
         _command("swarm", "Create, join, leave and configure a swarm"),
         _command("network", "Manage networks between containers on all nodes"),
+        _command("route", "Show the routes of the front door, and where a request leads"),
         _command("secret", "Manage secrets for services", "secrets"),
         _command("config", "Manage configuration files for services", "secrets"),
         _command("task", "Inspect tasks, their logs and processes"),

@@ -99,6 +99,15 @@ def cluster_options(function: F) -> F:
             "'' = none.",
         ),
         click.option(
+            "--trusted-proxy",
+            "trusted_proxies",
+            multiple=True,
+            callback=lambda _context, _option, given: list(given) or None,
+            metavar="CIDR",
+            help="Network of a CDN or load balancer whose forwarded headers and PROXY protocol the front door "
+            "believes; can be repeated, replaces the current ones; '' = none.",
+        ),
+        click.option(
             "--front-door-constraint",
             "front_door_constraints",
             multiple=True,
@@ -181,6 +190,8 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
         spec.internal_domains[:] = [domain.strip(".") for domain in flags["internal_domains"] if domain]
     if flags.get("front_door_constraints") is not None:
         spec.front_door_constraints[:] = [expression for expression in flags["front_door_constraints"] if expression]
+    if flags.get("trusted_proxies") is not None:
+        spec.trusted_proxies[:] = [network for network in flags["trusted_proxies"] if network]
     if flags.get("floating_addresses") is not None:
         spec.floating_addresses[:] = [address for address in flags["floating_addresses"] if address]
     if flags["autolock"] is not None:

@@ -25,7 +25,8 @@ async def ask(socket: Path, command: str) -> str:
             reader, writer = await asyncio.open_unix_connection(str(socket), limit=_MAX_ANSWER)
             try:
                 writer.write(f"{command}\n".encode())
-                return (await reader.read(_MAX_ANSWER)).decode(errors="replace").strip()
+                # A long answer comes in pieces; HAProxy closes the connection after the last.
+                return (await reader.read()).decode(errors="replace").strip()
             finally:
                 writer.close()
     except (OSError, TimeoutError) as error:

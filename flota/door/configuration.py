@@ -1,10 +1,10 @@
 """The front door's desired state → HAProxy's configuration. Pure.
 
-One frontend looks a request's host and path up in a map (`/api` leads to /api and /api/…, never to /apiary), and
-hands it to the route's own backend. What changes often, the tasks behind a route, is changed in the running process
+A frontend (frontends.py) finds a request's route (lookup.py) and hands it to the route's own backend, which has the
+route's guards and changes (steps.py). What changes often, the tasks behind a route, is changed in the running process
 (admin.py); everything else makes another text, for which another process takes over the sockets (proxy.py).
 
-The configuration's language: HAProxy's configuration.txt, version 2.6 (Debian 12's).
+The configuration's language: HAProxy's configuration.txt, version 2.6 (Debian 12's); 3.0 (Debian 13's) reads it alike.
 """
 
 import hashlib
@@ -12,18 +12,26 @@ import json
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from flota.door import access_log
-from flota.door.model import USUAL_PORT, State, Target
-from flota.rpc.auth.x509_facts import dns_names
-from flota.v1.front_door import place_of
+from flota.door.certificates import is_covered, names_of, usable
+from flota.door.files import Files, digest
+from flota.door.frontends import ASKING, asking, frontends, inner_socket, section
+from flota.door.model import State, Target
+from flota.door.steps import SECURE, Steps, auth_backend, clients
+from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, place_of
+from flota.v1.route_order import resolution_of
 from flota.v1.routes_pb2 import HttpRoute
 
-# Prefix of hashes that only apr1.lua can check.
-APR1 = "$apr1$"
-_LUA = Path(__file__).with_name("apr1.lua")
-_WAIT = Path(__file__).with_name("waiting.lua")
+# Bytes of HAProxy's buffer: for the headers that clients and programs send, and the least for those that rules add.
+_RECEIVED, _ADDED = 15360, 1024
+# What the frontend and a sticky cookie leave of that; and the headers of an error page.
+_SPARE, _PAGE_HEADERS = 256, 512
+_SERVER_OPTIONS = {HttpRoute.PROTOCOL_H2C: " proto h2", HttpRoute.PROTOCOL_HTTPS: " ssl verify none"}
+# Traefik removes them from requests, so programs behind it believe them.
+_FORGED = ("Prefix", "Uri", "Method", "Server")
 _HEAD = """\
 # Written by flota; changes are lost.
 global
@@ -32,7 +40,19 @@ global
     hard-stop-after 1h
     ssl-default-bind-options ssl-min-ver TLSv1.2
     tune.ssl.default-dh-param 2048
+    tune.bufsize {buffer}
+    tune.maxrewrite {added}
+    expose-experimental-directives
 {lua}
+
+defaults raw
+    mode tcp
+    timeout connect 2s
+    timeout client 1h
+    timeout server 1h
+    timeout client-fin 30s
+    retries 3
+    option redispatch 1
 
 defaults
     mode http
@@ -50,17 +70,6 @@ defaults
 
 backend admitted
     stick-table type string len 64 size 100k expire 10m store gpt0
-
-frontend door
-{binds}
-    tcp-request session set-var-fmt(sess.client) "%[src]"
-{lookup}    http-request set-header X-Forwarded-For %[var(sess.client)]
-    http-request set-header X-Real-IP %[var(sess.client)]
-    http-request set-header X-Forwarded-Host %[req.fhdr(host)]
-    http-request set-header X-Forwarded-Port %[dst_port]
-    http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]
-    use_backend %[var(txn.route)]
-    default_backend nobody
 
 backend nobody
     http-request return status 404 content-type text/plain string "no service answers here\\n"
@@ -99,189 +108,123 @@ class Configuration:
 
 def configuration(state: State, directory: Path, owner: str, versions: Collection[int] = (4,)) -> Configuration:
     """With files in `directory`. `owner`: HAProxy's lines for user and group; `versions`: IP versions to listen on."""
-    names = [name for pem in state.certificates.values() for name in _names(pem)]
-    certificates = {f"{id}.pem": pem for id, pem in state.certificates.items() if _names(pem)}
-    tls = f"ssl crt-list {directory}/certificates alpn h2,http/1.1 strict-sni"
-    addresses = [("0.0.0.0", ""), *([("::", " v6only")] if 6 in versions else [])]
-    binds = [f"    bind {at}:{port}{only}" for at, only in addresses for port in ("80", f"443 {tls}")]
-    targets = {backend_name(target.route): target for target in state.targets}
-    if any(target.route.access_log for target in state.targets):
-        binds += ["    log stdout len 4096 format raw local0 info", f"    log-format {access_log.LINE}"]
-        # Unless its route says otherwise.
-        binds += ["    option dontlognull", "    http-request set-log-level silent"]
-    users = {name: _users(target.route) for name, target in targets.items()}
-    own = {name: one for name, one in users.items() if any(hash.startswith(APR1) for hash in one.values())}
-    scripts = {"apr1.lua": bool(own), "waiting.lua": any(target.sleep_after for target in state.targets)}
+    files = Files(directory)
+    certificates = {f"{id}.pem": pem for id, pem in usable(state.certificates).items()}
+    names = {name for pem in certificates.values() for name in names_of(pem)}
+    targets = {
+        backend_name(target.route, target.service): target for target in state.targets if not target.route.auth_only
+    }
+    userlists: dict[str, str] = {}
+    backends, servers, added = {}, {}, 0
+    for name, target in targets.items():
+        route = target.route
+        steps = Steps(f"{target.service} {route.router.name or name}", files, userlists)
+        if route.protocol in BY_SERVER_NAME:
+            backends[name] = section(f"backend {name} from raw", _tcp_backend(route, files))
+        else:
+            lines = _backend(name, target, is_covered(route.host, names), steps, files)
+            backends[name] = section(f"backend {name}", lines)
+        servers[name] = _servers(target.tasks, route.port, route.protocol)
+        added = max(added, *steps.added)
+        for auth in (step.auth for step in resolution_of(route).steps if step.HasField("auth")):
+            asked = auth_backend(auth)
+            backends[asked] = section(
+                f"backend {asked}", ["balance leastconn", "http-reuse always", "timeout server 30s"]
+            )
+            servers[asked] = _servers(state.asked.get(auth.service_id, {}), auth.port, auth.protocol)
+    added = _ADDED + _whole_kilobytes(added - _SPARE)
+    largest_page = max((len(target.page) + _PAGE_HEADERS for target in targets.values()), default=0)
     head = _HEAD.format(
         admin=directory / "admin",
         owner=owner,
-        binds="\n".join(binds),
-        lookup="".join(f"    http-request {rule}\n" for rule in _lookup(state, directory)),
-        lua="\n".join(f"    lua-load {directory}/{name}" for name, is_used in scripts.items() if is_used),
+        buffer=added + max(_RECEIVED, added, _whole_kilobytes(largest_page)),
+        added=added,
+        lua=f"    lua-load {directory}/scripts.lua" if files.scripts else "",
     )
-    backends = {
-        name: _backend(name, one, _is_covered(one.route.host, names), directory) for name, one in targets.items()
-    }
-    places = "".join(f"{_key(target.route)} {name}\n" for name, target in targets.items())
+    head += frontends(state, targets, files, versions) + (asking(files) if "auth" in files.scripts else "")
     lists = "".join(f"{directory}/{name}\n" for name in sorted(certificates))
     answers = "".join(f"{path} {answer}\n" for path, answer in sorted(state.challenges.items()))
-    files = {
-        "apr1.lua": f"local USERS = {_lua_table(own)}\n{_LUA.read_text()}".encode() if own else b"",
-        "waiting.lua": _WAIT.read_bytes() if scripts["waiting.lua"] else b"",
-        "routes": places.encode(),
-        **{_page(target.page): target.page for target in state.targets if target.page},
-        "challenges": answers.encode(),
-        "certificates": lists.encode(),
-        **certificates,
-    }
-    return Configuration(head, backends, files, {name: servers_of(target) for name, target in targets.items()})
+    others = {"scripts.lua": _scripts(files), "challenges": answers.encode(), "certificates": lists.encode()}
+    return Configuration(head + "".join(userlists.values()), backends, files.finish() | others | certificates, servers)
 
 
-def _lookup(state: State, directory: Path) -> list[str]:
-    """Rules that find a request's route: each costs every request a little, so only those that may find something.
-
-    The first one is enough where the client writes the host as usual: in small letters, and without the usual port.
-    """
-    hosts, routes = {target.route.host for target in state.targets}, f"map_beg({directory}/routes)"
-    rules = [f"set-var(txn.route) base,concat(/),{routes}"]
-    host = "req.fhdr(host),host_only,lower"
-    for is_there, place in (
-        (True, f"%[{host}]"),
-        (any(host.startswith("*") for host in hosts), f"%[{host},regsub(^[^.]*,*)]"),
-        ("" in hosts, "*"),
-    ):
-        if is_there:
-            rules.append(f'set-var-fmt(txn.place) "{place}%[path]/" if !{{ var(txn.route) -m found }}')
-            rules.append(f"set-var(txn.route) var(txn.place),{routes} if !{{ var(txn.route) -m found }}")
-    if state.challenges:
-        answer = f"path,map({directory}/challenges)"
-        # The next request must not use this connection: a replaced process would answer it.
-        reply = f'return status 200 content-type text/plain hdr Connection close lf-string "%[{answer}]" '
-        reply += f"if {{ {answer} -m found }}"
-        rules.insert(0, reply)
-    return rules
-
-
-def backend_name(route: HttpRoute) -> str:
+def backend_name(route: HttpRoute, service: str = "") -> str:
     """Host and path with the characters that HAProxy allows, and their digest: `shop.example.com_api-1f3a9c`."""
     place = place_of(route)
-    return f"{re.sub('[^A-Za-z0-9.-]+', '_', place)[:60]}-{hashlib.sha256(place.encode()).hexdigest()[:6]}"
+    name = f"{re.sub('[^A-Za-z0-9.-]+', '_', place)[:60]}-{digest(place.encode())[:6]}"
+    if not route.HasField("router"):
+        return f"{name}-tcp" if route.protocol in BY_SERVER_NAME else name
+    # Routers may share a place, also those of several services.
+    rule = b"".join(condition.SerializeToString() for condition in route.router.conditions)
+    return name + digest(f"{service} {route.router.name} {route.protocol in BY_SERVER_NAME}".encode() + rule)[:10]
 
 
-def servers_of(target: Target) -> dict[str, str]:
+def _servers(tasks: Mapping[str, str], port: int, protocol: HttpRoute.Protocol.ValueType) -> dict[str, str]:
     """A server per task, named by its id."""
-    words = " proto h2" if target.route.protocol == HttpRoute.PROTOCOL_H2C else ""
-    port = target.route.port or USUAL_PORT
-    return {task_id: f"{address}:{port}{words}" for task_id, address in target.tasks.items()}
+    return {id: f"{address}:{port or USUAL_PORT}{_SERVER_OPTIONS.get(protocol, '')}" for id, address in tasks.items()}
 
 
-def _key(route: HttpRoute) -> str:
-    return f"{route.host or '*'}{route.path}/"
-
-
-def _page(html: bytes) -> str:
-    """The name of an error page's file."""
-    return f"{hashlib.sha256(html).hexdigest()[:16]}.html"
-
-
-def _backend(name: str, target: Target, covered: bool, directory: Path) -> str:
-    route = target.route
+def _backend(name: str, target: Target, covered: bool, steps: Steps, files: Files) -> list[str]:
+    route, resolution = target.route, resolution_of(target.route)
     lines = ["balance leastconn"]
     if route.HasField("timeout"):
         lines.append(f"timeout server {route.timeout.ToMilliseconds()}ms")
     if route.access_log:
         lines += ["http-request set-log-level info", f"http-request set-var(txn.host) {access_log.HOST}"]
-    page = f'content-type "text/html; charset=utf-8" file {directory}/{_page(target.page)}' if target.page else ""
+    if resolution.closed:
+        return [*lines, 'http-request return status 403 content-type text/plain string "this route is closed\\n"']
+    page = f'content-type "text/html; charset=utf-8" file {files.put(target.page, ".html")}' if target.page else ""
     if page:
         lines += [f"http-error status {status} {page}" for status in (502, 503, 504)]
-    if covered and not route.plain:
-        lines.append("http-request redirect scheme https code 308 unless { ssl_fc }")
+    if not resolution.http if route.HasField("router") else covered and not route.plain:
+        lines.append(f"http-request redirect scheme https code 308 unless {SECURE}")
     if route.maintenance:
         said = page or 'content-type text/plain string "down for maintenance\\n"'
         lines.append(f"http-request return status 503 {said} hdr Retry-After 300")
-    if route.allowed:
-        lines.append(f"http-request deny deny_status 403 unless {{ src {' '.join(route.allowed)} }}")
-    if route.max_requests:
-        lines.append("stick-table type ipv6 size 100k expire 10s store http_req_rate(1s)")
-        lines.append("http-request track-sc0 src")
-        lines.append(f"http-request deny deny_status 429 if {{ sc_http_req_rate(0) gt {route.max_requests} }}")
-    if route.max_body_bytes:
-        too_large = f"{{ req.hdr_val(content-length) gt {route.max_body_bytes} }}"
-        lines.append(f"http-request deny deny_status 413 if {too_large}")
-        lines.append("http-request deny deny_status 413 if { req.fhdr(transfer-encoding) -m found }")
-    if route.users:
-        lines += _authentication(name, _users(route))
+    if route.HasField("router"):
+        lines += [f"http-request del-header X-Forwarded-{header}" for header in _FORGED]
+        lines.append("http-request del-header X-Forwarded-Tls- -m beg")
     if target.sleep_after:
+        lines.append("http-request set-var(txn.asked) pathq")
+    lines += steps.lines(resolution.steps)
+    if target.sleep_after:
+        files.scripts.add("waiting")
         lines.append(f"http-request lua.wait {name} if {{ nbsrv({name}) lt 1 }}")
         # Requests that wait in a replaced process are redirected, and so reach the new one.
-        lines.append("http-request redirect code 307 location %[pathq] if { var(txn.replaced) -m found }")
-    if route.strip_path:
-        lines.append(f"http-request set-header X-Forwarded-Prefix {_quoted(route.path)}")
-        lines.append(f"http-request replace-path {_quoted(f'^{re.escape(route.path)}/*(.*)$')} /\\1")
-    lines += _headers("http-request", route.request_headers) + _headers("http-response", route.response_headers)
+        lines.append("http-request redirect code 307 location %[var(txn.asked)] if { var(txn.replaced) -m found }")
     # Requests that may have had an effect are not repeated; failed connections are retried with another server.
     lines.append("http-request disable-l7-retry unless { method GET HEAD OPTIONS }")
     if route.sticky_cookie:
         lines.append(f"cookie {route.sticky_cookie} insert indirect nocache httponly dynamic")
-        lines.append(f"dynamic-cookie-key {name}")
-    users = "".join(
-        f"    user {user} password {_quoted(hash)}\n"
-        for user, hash in _users(route).items()
-        if not hash.startswith(APR1)
-    )
-    userlist = f"\nuserlist {name}\n{users}" if route.users else ""
-    return f"{userlist}\nbackend {name}\n" + "".join(f"    {line}\n" for line in lines)
+        # The same for all routes of a service, which may share the cookie.
+        lines.append(f"dynamic-cookie-key {digest(target.service.encode())}")
+    return lines
 
 
-def _authentication(name: str, users: Mapping[str, str]) -> list[str]:
-    """Allow only these users. Good hashes are slow on purpose, so successful logins are cached for some minutes."""
-    admitted = ["{ sc_get_gpt0(1) eq 1 }"]
-    if any(hash.startswith(APR1) for hash in users.values()):
-        admitted.append(f"{{ lua.apr1({name}) eq 1 }}")
-    if any(not hash.startswith(APR1) for hash in users.values()):
-        admitted.append(f"{{ http_auth({name}) }}")
-    return [
-        f'http-request set-var-fmt(txn.said) "{name} %[req.fhdr(authorization)]"',
-        "http-request track-sc1 var(txn.said),digest(sha256),hex table admitted",
-        f"http-request auth realm flota unless {' || '.join(admitted)}",
-        "http-request sc-set-gpt0(1) 1",
-    ]
+def _tcp_backend(route: HttpRoute, files: Files) -> list[str]:
+    resolution = resolution_of(route)
+    if resolution.closed or route.maintenance:
+        return ["tcp-request content reject"]
+    allowed = (clients(step.allow.values, files) for step in resolution.steps if step.HasField("allow"))
+    lines = ["balance leastconn", *(f"tcp-request content reject unless {one}" for one in allowed)]
+    if any(step.modern_tls for step in resolution.steps):
+        lines.append("tcp-request content reject unless { ssl_fc_protocol TLSv1.3 }")
+    return lines
 
 
-def _users(route: HttpRoute) -> dict[str, str]:
-    """User → password hash."""
-    return {user: hash for user, _, hash in (one.partition(":") for one in route.users)}
+def _scripts(files: Files) -> bytes:
+    """The Lua scripts that are used, as one file. Strings are written as in JSON, which is the same for paths."""
+    if not files.scripts:
+        return b""
+    settings, socket = json.dumps(f"{files.directory}/settings"), json.dumps(inner_socket(files, ASKING))
+    parts = (f"do\n{_script(name)}end\n" for name in ("settings", *sorted(files.scripts)))
+    return f"local SETTINGS_FILE, ASK_SOCKET = {settings}, {socket}\n{''.join(parts)}".encode()
 
 
-def _lua_table(lists: Mapping[str, Mapping[str, str]]) -> str:
-    """A Lua table. Strings are written as in JSON, which is the same for names and hashes."""
-    inner = {
-        name: ", ".join(f"[{json.dumps(user)}] = {json.dumps(hash)}" for user, hash in users.items())
-        for name, users in lists.items()
-    }
-    return f"{{{', '.join(f'[{json.dumps(name)}] = {{{users}}}' for name, users in inner.items())}}}"
+@cache
+def _script(name: str) -> str:
+    return Path(__file__).with_name(f"{name}.lua").read_text()
 
 
-def _headers(rules: str, headers: Mapping[str, str]) -> list[str]:
-    return [
-        f"{rules} set-header {name} {_quoted(value.replace('%', '%%'))}" if value else f"{rules} del-header {name}"
-        for name, value in sorted(headers.items())
-    ]
-
-
-def _quoted(text: str) -> str:
-    """Quoted for HAProxy's configuration."""
-    return "'" + text.replace("'", "'\\''") + "'"
-
-
-def _names(pem: bytes) -> list[str]:
-    """Names a certificate is for; none if it cannot be read."""
-    try:
-        return dns_names(pem)
-    except ValueError:
-        return []
-
-
-def _is_covered(host: str, names: Collection[str]) -> bool:
-    """Whether there is a certificate for `host`."""
-    return bool(host) and (host in names or f"*.{host.partition('.')[2]}" in names)
+def _whole_kilobytes(size: int) -> int:
+    return max(0, -(-size // 1024) * 1024)

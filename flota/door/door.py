@@ -17,18 +17,18 @@ import structlog
 from flota.base.port_holders import holder
 from flota.door.access_log import AccessLog
 from flota.door.admin import HAProxyError
-from flota.door.configuration import backend_name, configuration
+from flota.door.configuration import Configuration, backend_name, configuration
+from flota.door.faults import Faults
 from flota.door.listening import Probes
 from flota.door.metrics import DoorMetrics, statistics
 from flota.door.model import Model, State, Target
-from flota.door.proxy import MISSING, Proxy, installed, owner
+from flota.door.proxy import MISSING, Proxy, installed, owner, refusal
 from flota.door.sleeping import Sleepers
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.front_door import place_of
+from flota.v1.front_door import PORTS, place_of
 
 T = TypeVar("T")
 _log = structlog.get_logger("door")
-PORTS = (80, 443)
 # Seconds between checks of the process, and before a retry.
 _CHECK_SECONDS = 1.0
 # The same while there is no route: only whether HAProxy has been installed.
@@ -91,6 +91,13 @@ class Door:
         self._probes = Probes(network.inside, self._wake.set)
         # Tasks of this node → the port that a route leads to and their program does not listen on.
         self.silent_ports: dict[str, int] = {}
+        self._faults = Faults()
+        # What is left out because HAProxy refuses it (NodeDescription.door_faults).
+        self.faults: dict[str, str] = {}
+        # The model's state until it changes, and the last configuration with what it was made of: most rounds only
+        # check that the process runs.
+        self._state: State | None = None
+        self._made: tuple[tuple[State, tuple[int, ...]], Configuration] | None = None
         self._has_complete_set = False
         self._is_open = False
         # Forwarded ports. One that a program of the node listens on is left to it.
@@ -120,6 +127,7 @@ class Door:
         """Take over routes, peers and certificates (other kinds are skipped). `complete` replaces all known ones."""
         self._has_complete_set |= complete
         if self._model.apply(changes, complete):
+            self._state = None
             self._wake.set()
 
     async def applied(self) -> None:
@@ -168,12 +176,13 @@ class Door:
         # Until the managers' complete set arrives, the earlier worker's HAProxy keeps its configuration.
         if not self._has_complete_set:
             return
-        state = self._model.state()
+        state = self._state = self._state or self._model.state()
         self._has_routes = bool(state.targets)
         await self._maintain_log(state)
         if not state.targets:
             await self.sleepers.take((), 0)
             self._watch(())
+            self._set_faults({})
             if self._is_open:
                 await self._network.forward_ports(())
                 await self._proxy.end()
@@ -185,7 +194,7 @@ class Door:
         if installed() is None:
             raise HAProxyError(MISSING)
         self._is_open = True
-        self._routes = {backend_name(one.route): place_of(one.route) for one in state.targets}
+        self._routes = {backend_name(one.route, one.service): place_of(one.route) for one in state.targets}
         self._ports |= {port for port in PORTS if port not in self._ports and self._network.is_free(port)}
         place = await self._network.forward_ports(self._ports)
         if place is None:
@@ -193,11 +202,12 @@ class Door:
         await self.sleepers.take(state.targets, place.inode)
         self._watch(state.targets)
         state = replace(state, targets=tuple(map(self._only_listening, state.targets)))
-        wanted = configuration(state, self._proxy.directory, owner(), place.versions)
-        await self._proxy.restore(wanted)
-        if self._proxy.alive and not self._proxy.is_in(place.inode):
-            await self._proxy.end()
-        await self._proxy.apply(wanted)
+        try:
+            await self._serve(state, place)
+        except HAProxyError:
+            if not await self._faults.search(self._faults.without(state), self._refusal):
+                raise
+            await self._serve(state, place)
         self._ports_file.write_text(" ".join(map(str, sorted(self._ports))))
         await self._proxy.remove_idle()
         for port in PORTS:
@@ -206,6 +216,32 @@ class Door:
                 raise HAProxyError(
                     f"port {port} of the node belongs to {program}: stop it, or publish the service otherwise"
                 )
+
+    async def _serve(self, state: State, place: IngressNamespace) -> None:
+        """Run HAProxy for the state, without the known faults. Raises HAProxyError, OSError."""
+        source = self._faults.without(state), place.versions
+        self._set_faults(self._faults.found)
+        if self._made is None or self._made[0] != source:
+            self._made = source, _configuration(source[0], self._proxy.directory, place.versions)
+        wanted = self._made[1]
+        await self._proxy.restore(wanted)
+        if self._proxy.alive and not self._proxy.is_in(place.inode):
+            await self._proxy.end()
+        await self._proxy.apply(wanted)
+
+    async def _refusal(self, state: State) -> str:
+        directory = self._proxy.directory / "check"
+        try:
+            return await refusal(_configuration(state, directory, (4,)), directory)
+        except HAProxyError as error:
+            return str(error)
+
+    def _set_faults(self, faults: dict[str, str]) -> None:
+        if faults != self.faults:
+            for what in faults.keys() - self.faults.keys():
+                _log.warning("the front door leaves something out", what=what, reason=faults[what])
+            self.faults = faults
+            self._on_change()
 
     def _only_listening(self, target: Target) -> Target:
         """A sleeping service's target with only the tasks that listen: requests may wait for the others."""
@@ -232,7 +268,7 @@ class Door:
         logged: dict[str, set[str]] = {}
         for one in state.targets:
             if one.route.access_log:
-                logged.setdefault(one.service_id, set()).add(backend_name(one.route))
+                logged.setdefault(one.service_id, set()).add(backend_name(one.route, one.service))
         if logged != self.logged:
             self.logged = logged
             self.on_logs_change()
@@ -253,3 +289,11 @@ class Door:
         if logged != self._logged:
             self._logged = logged
             (_log.warning if logged else _log.info)("front door", trouble=logged)
+
+
+def _configuration(state: State, directory: Path, versions: tuple[int, ...]) -> Configuration:
+    """Raises HAProxyError, also for a value that managers of another release let pass."""
+    try:
+        return configuration(state, directory, owner(), versions)
+    except ValueError as error:
+        raise HAProxyError(f"no configuration for haproxy: {error}") from None

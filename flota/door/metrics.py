@@ -46,17 +46,19 @@ class DoorMetrics(Collector):
         )
         tasks = GaugeMetricFamily("flota_route_tasks", "Tasks that a route leads to.", labels=["route"])
         routes = self._routes()
+        # Routers of labels may share a host and path.
+        by_route: dict[str, list[dict[str, str]]] = {}
         for row in csv.DictReader(self._ask().removeprefix("# ").splitlines()):
-            route = routes.get(row["pxname"])
-            if row["svname"] != "BACKEND" or route is None:
-                continue
+            if row["svname"] == "BACKEND" and row["pxname"] in routes:
+                by_route.setdefault(routes[row["pxname"]], []).append(row)
+        for route, rows in by_route.items():
             for code in _CODES:
-                requests.add_metric([route, code], _number(row[f"hrsp_{code}"]))
-            received.add_metric([route], _number(row["bin"]))
-            sent.add_metric([route], _number(row["bout"]))
-            retries.add_metric([route], _number(row["wretr"]) + _number(row["wredis"]))
-            seconds.add_metric([route], _number(row["ttime"]) / 1000)
-            tasks.add_metric([route], _number(row["act"]))
+                requests.add_metric([route, code], sum(_numbers(rows, f"hrsp_{code}")))
+            received.add_metric([route], sum(_numbers(rows, "bin")))
+            sent.add_metric([route], sum(_numbers(rows, "bout")))
+            retries.add_metric([route], sum(_numbers(rows, "wretr") + _numbers(rows, "wredis")))
+            seconds.add_metric([route], max(_numbers(rows, "ttime")) / 1000)
+            tasks.add_metric([route], max(_numbers(rows, "act")))
         yield from (requests, received, sent, retries, seconds, tasks)
 
 
@@ -75,5 +77,5 @@ def statistics(admin: Path) -> str:
         return ""
 
 
-def _number(text: str) -> float:
-    return float(text or 0)
+def _numbers(rows: Iterable[Mapping[str, str]], column: str) -> list[float]:
+    return [float(row[column] or 0) for row in rows]

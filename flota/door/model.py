@@ -9,11 +9,21 @@ from dataclasses import dataclass, field
 
 from flota.door.listening import Endpoint
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
-from flota.v1.front_door import CERTIFICATE, CHALLENGE, PAGE, PURPOSE, USERS, is_user, place_of, users_of
+from flota.v1.front_door import (
+    CERTIFICATE,
+    CHALLENGE,
+    LARGEST_PAGE,
+    PAGE,
+    PURPOSE,
+    USERS,
+    USUAL_PORT,
+    is_user,
+    place_of,
+    users_of,
+)
 from flota.v1.objects_pb2 import Config, Secret
-from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 
-USUAL_PORT = 80
 # A user who cannot log in: no password has this hash.
 _LOCKED_USER = "nobody:$5$nobody$0000000000000000000000000000000000000000000"
 
@@ -36,6 +46,9 @@ class Target:
     @property
     def endpoints(self) -> set[Endpoint]:
         """Where its tasks should listen."""
+        resolution = self.route.resolution
+        if self.route.auth_only or self.route.redirect or resolution.closed or _only_redirects(resolution):
+            return set()
         return {Endpoint(task_id, address, self.route.port or USUAL_PORT) for task_id, address in self.tasks.items()}
 
 
@@ -47,6 +60,9 @@ class State:
     certificates: Mapping[str, bytes] = field(default_factory=dict)
     # ACME challenges: path → answer.
     challenges: Mapping[str, str] = field(default_factory=dict)
+    # Services that routes ask about requests → the addresses of their ready tasks.
+    asked: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    trusted_proxies: tuple[str, ...] = ()
 
 
 class Model:
@@ -55,6 +71,8 @@ class Model:
     def __init__(self, node_id: str = "") -> None:
         self._node_id = node_id
         self._services: dict[str, NetworkService] = {}
+        # The services that routes ask, with their networks.
+        self._asked: set[tuple[str, str]] = set()
         # (network, service) → task → where it is; and (network, task) → service.
         self._peers: dict[tuple[str, str], dict[str, NetworkPeer]] = {}
         self._service_of: dict[tuple[str, str], str] = {}
@@ -84,14 +102,21 @@ class Model:
 
     def state(self) -> State:
         """The desired state."""
+        self._asked = {
+            (service.network_id, step.auth.service_id)
+            for service in self._services.values()
+            for route in service.routes
+            for step in route.resolution.steps
+            if step.HasField("auth")
+        }
         targets = [
             Target(
                 service.service_name,
                 self._with_users(route),
-                self._tasks(service),
+                self._tasks(service.network_id, service.service_id),
                 service.service_id,
                 service.sleep_after.ToNanoseconds() / 1e9,
-                self._named.get((PAGE, route.error_page), b""),
+                self._page(route),
                 self._own_tasks(service),
             )
             for service in self._services.values()
@@ -99,11 +124,20 @@ class Model:
         ]
         certificates = {id: data for id, (purpose, data) in self._secrets.items() if purpose == CERTIFICATE}
         challenges = [data.decode().split(" ", 1) for purpose, data in self._secrets.values() if purpose == CHALLENGE]
+        proxies = {tuple(service.trusted_proxies) for service in self._services.values()}
         return State(
-            tuple(sorted(targets, key=lambda one: place_of(one.route))),
+            tuple(sorted(targets, key=lambda one: (place_of(one.route), one.service))),
             certificates,
             dict(challenges),
+            {service_id: self._tasks(network_id, service_id) for network_id, service_id in self._asked},
+            # While a change is on its way, services have different lists: the shortest trusts least.
+            min(proxies, key=lambda one: (len(one), one), default=()),
         )
+
+    def _page(self, route: HttpRoute) -> bytes:
+        """Earlier releases stored pages of any size."""
+        page = self._named.get((PAGE, route.error_page), b"")
+        return page if len(page) <= LARGEST_PAGE else b""
 
     def _own_tasks(self, service: NetworkService) -> frozenset[str]:
         if not self._node_id:
@@ -113,13 +147,15 @@ class Model:
 
     def _with_users(self, route: HttpRoute) -> HttpRoute:
         """The route with the users of its secret; until that has arrived nobody can log in."""
-        if not route.users_secret:
+        if not route.users_secret and not any(step.password.users_secret for step in route.resolution.steps):
             return route
         whole = HttpRoute()
         whole.CopyFrom(route)
-        whole.users.extend(filter(is_user, users_of(self._named.get((USERS, route.users_secret), b""))))
-        if not whole.users:
-            whole.users.append(_LOCKED_USER)
+        lists: list[HttpRoute | RouteStep.Password] = [whole, *(step.password for step in whole.resolution.steps)]
+        for one in lists:
+            if one.users_secret:
+                one.users.extend(filter(is_user, users_of(self._named.get((USERS, one.users_secret), b""))))
+                one.users.extend([] if one.users else [_LOCKED_USER])
         return whole
 
     def _set_named(self, thing: Secret | Config, removed: bool) -> bool:
@@ -133,8 +169,8 @@ class Model:
         self._named[name] = thing.spec.data
         return True
 
-    def _tasks(self, service: NetworkService) -> dict[str, str]:
-        there = self._peers.get((service.network_id, service.service_id), {})
+    def _tasks(self, network_id: str, service_id: str) -> dict[str, str]:
+        there = self._peers.get((network_id, service_id), {})
         found = {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.ready}
         return {task_id: address for task_id, address in found.items() if address}
 
@@ -154,10 +190,13 @@ class Model:
         if removed:
             # A removal has only the keys.
             of = peer.network_id, self._service_of.pop(key, "")
-            return self._peers.get(of, {}).pop(peer.task_id, None) is not None and of[1] in self._services
+            return self._peers.get(of, {}).pop(peer.task_id, None) is not None and self._is_used(of)
         self._service_of[key] = peer.service_id
         self._peers.setdefault((peer.network_id, peer.service_id), {})[peer.task_id] = peer
-        return peer.service_id in self._services
+        return self._is_used((peer.network_id, peer.service_id))
+
+    def _is_used(self, of: tuple[str, str]) -> bool:
+        return of[1] in self._services or of in self._asked
 
     def _set_secret(self, secret: Secret, removed: bool) -> bool:
         if removed:
@@ -172,3 +211,7 @@ class Model:
 def _address(peer: NetworkPeer) -> str:
     """The task's IPv4 address, without the prefix length."""
     return next((one.partition("/")[0] for one in peer.addresses if ":" not in one), "")
+
+
+def _only_redirects(resolution: Resolution) -> bool:
+    return not resolution.https and any(step.HasField("to_https") for step in resolution.steps)

@@ -10,16 +10,18 @@ import grp
 import json
 import os
 import pwd
+import re
 import shutil
 import signal
 import subprocess
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from flota.door.access_log import AccessLog
 from flota.door.admin import HAProxyError, ask, process_id, run_command
 from flota.door.configuration import Configuration
+from flota.door.files import TRANSIENT
 from flota.door.replaced import ReplacedProcess
 from flota.door.servers import Servers
 
@@ -129,22 +131,35 @@ class Proxy:
                 socket.unlink()
 
     async def apply(self, wanted: Configuration) -> None:
-        """Run HAProxy as `wanted`. Raises HAProxyError, OSError; the next call starts a new process then."""
+        """Run HAProxy as `wanted`. Raises HAProxyError, OSError; the next call starts a new process then.
+
+        If a new process does not start, those that run still get the changes of tasks.
+        """
         current, self._current = self._current if self.alive else None, None
         servers = {(backend, one): words for backend, all in wanted.servers.items() for one, words in all.items()}
-        if (
-            current is None
-            or current.needs_another(wanted)
-            or any(self._servers.known.get(one, words) != words for one, words in servers.items())
-        ):
-            await self._start(wanted)
-            self._servers = Servers(self._ask, servers)
-        else:
-            await self._servers.change(servers)
-        for replaced in list(self._replaced):
-            await self._update_replaced(replaced, servers)
+        try:
+            if (
+                current is None
+                or current.needs_another(wanted)
+                or any(self._servers.known.get(one, words) != words for one, words in servers.items())
+            ):
+                await self._start_or_update(wanted, servers)
+            else:
+                await self._servers.change(servers)
+        finally:
+            for replaced in list(self._replaced):
+                await self._update_replaced(replaced, servers)
         self._current = wanted
         self._save_state(wanted)
+
+    async def _start_or_update(self, wanted: Configuration, servers: dict[tuple[str, str], str]) -> None:
+        try:
+            await self._start(wanted)
+        except (HAProxyError, OSError):
+            with suppress(HAProxyError), closing(await ReplacedProcess.open(self._admin.resolve())) as running:
+                await running.change(servers)
+            raise
+        self._servers = Servers(self._ask, servers)
 
     async def _update_replaced(self, replaced: ReplacedProcess, servers: dict[tuple[str, str], str]) -> None:
         """Update its servers; end it when no client is connected, or it does not answer."""
@@ -202,7 +217,7 @@ class Proxy:
         program = installed()
         if program is None:
             raise HAProxyError(MISSING)
-        self._write(wanted)
+        _write(wanted, self.directory)
         command = [program, "-db", "-f", str(self.directory / "haproxy.cfg")]
         answering = await _answering(self._admin)
         command += ["-x", str(self._admin)] if answering else []
@@ -242,7 +257,7 @@ class Proxy:
             async with asyncio.timeout(_LIMIT):
                 while await _answering(admin) != process.pid:
                     if process.poll() is not None:
-                        raise HAProxyError(f"haproxy does not start: {_last_alert(said)}")
+                        raise HAProxyError(f"haproxy does not start: {_first_alert(said.read_text(errors='replace'))}")
                     await asyncio.sleep(_CHECK_SECONDS)
         except BaseException as error:
             process.terminate()
@@ -260,15 +275,33 @@ class Proxy:
             return f".{int(os.readlink(self._admin).rpartition('.')[2]) + 1}"
         return ".1"
 
-    def _write(self, wanted: Configuration) -> None:
-        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        files = {"haproxy.cfg": wanted.text().encode(), **wanted.files}
-        for file in self.directory.glob("*.pem"):
-            if file.name not in files:
-                file.unlink()
-        for name, content in files.items():
-            with open(os.open(self.directory / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as secret:
-                secret.write(content)
+
+async def refusal(wanted: Configuration, directory: Path) -> str:
+    """Why HAProxy does not take a configuration whose files belong into `directory`; empty if it does."""
+    program = installed()
+    if program is None:
+        return MISSING
+    await asyncio.to_thread(_write, wanted, directory)
+    command = [program, "-c", "-f", str(directory / "haproxy.cfg")]
+    try:
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=_LIMIT, check=False)
+    except subprocess.TimeoutExpired:
+        return f"haproxy takes more than {_LIMIT:g} seconds to read it"
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+    where = rf"(config : )?(parsing )?\[?{re.escape(str(directory))}/(haproxy.cfg:\d+\]\s*:?\s*)?"
+    return re.sub(where, "", _first_alert(done.stderr.decode(errors="replace")))[:200] if done.returncode else ""
+
+
+def _write(wanted: Configuration, directory: Path) -> None:
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    files = {"haproxy.cfg": wanted.text().encode(), **wanted.files}
+    for file in directory.iterdir():
+        if file.suffix in TRANSIENT and file.name not in files:
+            file.unlink()
+    for name, content in files.items():
+        with open(os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as secret:
+            secret.write(content)
 
 
 async def _answering(admin: Path) -> int:
@@ -315,7 +348,7 @@ def _run(command: list[str], said: Path, access_log: AccessLog, name: str) -> "s
         )  # fmt: skip
 
 
-def _last_alert(said: Path) -> str:
-    lines = said.read_text(errors="replace").splitlines()
+def _first_alert(said: str) -> str:
+    lines = said.splitlines()
     alerts = [line.partition(" : ")[2] or line for line in lines if "[ALERT]" in line]
     return alerts[0] if alerts else lines[-1] if lines else "it said nothing"

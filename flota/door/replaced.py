@@ -11,10 +11,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from flota.door.admin import AdminConnection, HAProxyError, parse_process_id
+from flota.door.frontends import ASKING
 from flota.door.servers import Server, Servers
 
 # Seconds until the remaining connections are closed; `hard-stop-after` in configuration.py is the same.
 _LONGEST = 3600.0
+_ALREADY = "Frontend was already shut down."
 
 
 class ReplacedProcess:
@@ -44,12 +46,22 @@ class ReplacedProcess:
 
     async def shut_frontend(self) -> None:
         """Have it take no new connections. Raises HAProxyError."""
-        if (said := await self._line.ask("shutdown frontend door")) not in ("", "Frontend was already shut down."):
-            raise HAProxyError(f"haproxy did not shut its frontend down: {said}")
+        _, *rows = (await self._line.ask("show stat -1 1 -1")).splitlines()
+        # One that is shut down already is not listed.
+        for name in (name for row in rows if (name := row.partition(",")[0]) != ASKING):
+            if (said := await self._line.ask(f"shutdown frontend {name}")) not in ("", _ALREADY):
+                raise HAProxyError(f"haproxy did not shut its frontend down: {said}")
 
     async def change(self, wanted: Mapping[Server, str]) -> None:
-        """Set the servers of the backends that it was started with. Raises HAProxyError."""
-        await self._servers.change({one: words for one, words in wanted.items() if one[0] in self._backends})
+        """Set the servers of the backends that it was started with. Raises HAProxyError.
+
+        A backend that has another name now, as after a change of its rule, keeps those of its tasks that still serve.
+        """
+        backends, tasks = {backend for backend, _ in wanted}, {task for _, task in wanted}
+        renamed = {
+            one: words for one, words in self._servers.known.items() if one[0] not in backends and one[1] in tasks
+        }
+        await self._servers.change(renamed | {one: words for one, words in wanted.items() if one[0] in self._backends})
 
     async def has_connections(self) -> bool:
         """Whether clients are connected to it, and it is not overdue. Raises HAProxyError."""

@@ -6,6 +6,8 @@ from flota.door.admin import run_command
 
 # Its backend, and its name there.
 Server = tuple[str, str]
+# The server of a backend that leads to another frontend (frontends.py): it is no task.
+INNER = "inner"
 # The bit of `srv_admin_state` for `state maint` (management.txt, 9.3, version 2.6).
 _MAINTENANCE = 1
 
@@ -27,6 +29,7 @@ class Servers:
         """The servers that the process reports. Raises HAProxyError."""
         _, names, *lines = (await ask("show servers state")).splitlines() or ("", "")
         rows = [dict(zip(names.removeprefix("# ").split(), line.split(), strict=False)) for line in lines]
+        rows = [row for row in rows if row["srv_name"] != INNER]
         known = {(row["be_name"], row["srv_name"]): f"{row['srv_addr']}:{row['srv_port']}" for row in rows}
         idle = [(row["be_name"], row["srv_name"]) for row in rows if int(row["srv_admin_state"]) & _MAINTENANCE]
         return cls(ask, known, idle)
@@ -40,6 +43,8 @@ class Servers:
                 )
                 self.known[server] = wanted[server]
                 self.idle.add(server)
+                # HAProxy 2.6 gives a server that is added at run time no cookie until this makes all anew.
+                await run_command(self._ask, f"enable dynamic-cookie backend {server[0]}")
             await run_command(self._ask, f"set server {'/'.join(server)} state ready")
             self.idle.discard(server)
         for server in self.known.keys() - self.idle - wanted.keys():

@@ -91,7 +91,7 @@ class Sleepers:
     async def take(self, targets: Iterable[Target], namespace: int) -> None:
         """Set the current routes; `namespace` is HAProxy's."""
         sleepers = [target for target in targets if target.sleep_after]
-        self._service_of = {backend_name(target.route): target.service_id for target in sleepers}
+        self._service_of = {backend_name(target.route, target.service): target.service_id for target in sleepers}
         sleep_after = {target.service_id: target.sleep_after for target in sleepers}
         if sleep_after != self._sleep_after:
             self._sleep_after = sleep_after

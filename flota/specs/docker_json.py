@@ -51,7 +51,7 @@ KEYS = {
     "ResourceRequirements.pids_limit": "Limits.Pids", "ResourceRequirements.memory_swap_bytes": "SwapBytes",
     "Resources.nano_cpus": "NanoCPUs", "Resources.generic": "GenericResources",
     "NetworkAttachmentConfig.driver_options": "DriverOpts", "SpreadOver.descriptor": "SpreadDescriptor",
-    "Platform.os": "OS",
+    "Platform.os": "OS", "HttpRoute.resolution": "",
 }  # fmt: skip
 # Instead of a key: the field's own fields are part of the parent object.
 _HERE = "."

@@ -72,8 +72,10 @@ ORDINARY = _names(
         "PortConfig": "name target_port publish_mode proxy_protocol host_address last_published_port interface",
         "HttpRoute": """
             port protocol strip_path plain users sticky_cookie request_headers response_headers allowed max_body_bytes
-            max_requests access_log timeout
+            max_requests access_log timeout router auth auth_headers sign_in auth_only redirect rewrite burst compress
         """,
+        "Router": "name conditions priority entry_points tls tls_options middlewares closed",
+        "RouteCondition": "kind name value negated",
         "NetworkSpec": "annotations ipv6_enabled internal attachable ipam",
         "IpamConfig": "subnet range gateway reserved",
         "SecretSpec": "annotations data template_driver",
@@ -94,7 +96,7 @@ CHECKED = _names(
         "NetworkAttachmentConfig": "target aliases",
         "EndpointSpec": "ports",
         "PortConfig": "protocol published_port",
-        "HttpRoute": "host path users_secret error_page",
+        "HttpRoute": "host path users_secret error_page resolution",
         "NetworkSpec": "driver ingress",
         "CreateVolumeRequest": "name driver labels",
     }
@@ -112,7 +114,8 @@ def admin_reason(field: FieldDescriptor) -> str:
 
 def has_classified_parts(field: FieldDescriptor) -> bool:
     """Whether the field holds messages of flota; maps and durations count as single values."""
-    kind = field.message_type
+    # A route's resolution is refused as a whole in any spec (specs/rules/routes.py).
+    kind = field.message_type if field.name != "resolution" else None
     return kind is not None and kind.full_name.startswith("flota.") and not kind.GetOptions().map_entry
 
 

@@ -89,7 +89,7 @@ def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
     Raises PermissionDenied.
     """
     kept = {place_of(route) for route in before.routes} if before is not None else set()
-    new = [route for route in spec.routes if place_of(route) not in kept]
+    new = [route for route in spec.routes if place_of(route) not in kept and not route.auth_only]
     if not new:
         return
     routes = [(route, service.spec.annotations) for service in tx.services for route in service.spec.routes]

@@ -67,6 +67,8 @@ class ClusterCalls(ControlBase):
                 check_required(tx, request.spec)
                 if request.spec.HasField("lost_after"):
                     tx.check_level("--lost-after", 4)
+                if request.spec.trusted_proxies:
+                    tx.check_level("a trusted proxy", 4)
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))

@@ -8,6 +8,7 @@ from flota.manager.control.explain import Explaining
 from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
 from flota.manager.control.revisions import Histories
+from flota.manager.control.route_listing import Routes
 from flota.manager.control.secrets import Secrets
 from flota.manager.control.services import Services
 from flota.manager.control.stacks import Stacks
@@ -18,6 +19,7 @@ from flota.manager.control.watch import Watch
 class Control(
     Services,
     Networks,
+    Routes,
     Secrets,
     Checking,
     Stacks,

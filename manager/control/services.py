@@ -6,6 +6,7 @@ from typing import Any
 from flota.manager.control.address_capacity import too_small
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.redaction import shown_service
+from flota.manager.control.route_listing import resolution_warnings
 from flota.manager.control.statuses import status_of
 from flota.manager.operations import Operation, services
 from flota.manager.operations.lookup import find, matching
@@ -124,6 +125,7 @@ class Services(ControlBase):
             *_warnings(service.spec),
             *too_small(self._store, service),
             *route_warnings(self._door_nodes(), self._store.services, service.spec),
+            *resolution_warnings(self._store, service),
         ]
 
     def _door_nodes(self) -> list[Node]:

@@ -101,6 +101,12 @@ class Assignments:
             self._doors.set_thing(("secret", secret.id), secret, removed=False)
         for config in self._tables.configs:
             self._doors.set_thing(("config", config.id), config, removed=False)
+        things: tuple[Secret | Config, ...] = (*self._tables.secrets, *self._tables.configs)
+        for thing in things:
+            self._doors.catalog.set_thing(thing, removed=False)
+        for service in self._tables.services:
+            self._doors.note_service(service)
+            yield
         for network in self._tables.networks:
             self._set_network(network, removed=False)
         for node in self._tables.nodes:
@@ -171,6 +177,8 @@ class Assignments:
 
     def note(self, events: Iterable[Event]) -> None:
         """Take over one or more transactions' events, in their order."""
+        # Services whose routes name something that has changed.
+        affected: set[str] = set()
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE
             match event.object:
@@ -179,19 +187,25 @@ class Assignments:
                 case Node() as node:
                     self._set_node(node, removed)
                 case Cluster() as cluster:
-                    self._set_cluster(cluster)
+                    affected |= self._doors.routed if self._set_cluster(cluster) else set()
                 case Service() as service:
-                    self._set_service(Service(id=service.id) if removed else service)
+                    now = Service(id=service.id) if removed else service
+                    affected |= self._doors.note_service(now)
+                    self._set_service(now)
                 case Secret() | Config() | Network() as thing:
                     if isinstance(thing, Network):
                         self._set_network(thing, removed)
                     else:
                         self._doors.set_thing((event.word, thing.id), thing, removed)
+                        affected |= self._doors.routed if self._doors.catalog.set_thing(thing, removed) else set()
                     key = (event.word, thing.id)
                     if key in self._holders:
                         self._touch(self._holders[key], (key,), Urgency.OWN)
                 case _:
                     pass
+        for service_id in sorted(affected):
+            if (stored := self._tables.services.get(service_id)) is not None:
+                self._set_service(stored)
 
     def _set_task(self, old: Task | None, new: Task | None) -> None:
         task = new or old
@@ -368,10 +382,12 @@ class Assignments:
         self._peers.setdefault(self._ingress, {})[node_id] = AssignmentChange(action=_UPDATE, peer=peer)
         self._touch_peer(self._ingress, node_id, Urgency.SPREAD)
 
-    def _set_cluster(self, cluster: Cluster) -> None:
+    def _set_cluster(self, cluster: Cluster) -> bool:
+        """Whether routes are to be resolved again."""
         if self._doors.set_constraints(cluster.spec.front_door_constraints):
             for node in self._tables.nodes:
                 self._set_door(node)
+        return self._doors.catalog.set_cluster(cluster)
 
     def _set_door(self, node: Node) -> None:
         """Whether the node answers routes may have changed."""
@@ -383,6 +399,8 @@ class Assignments:
     def _set_service(self, service: Service) -> None:
         before = self._networks_of_service.pop(service.id, set())
         now = {told.network_id: told for told in services_of(service, self._ingress)}
+        if service.spec.routes and self._ingress in now:
+            self._doors.add_routes(service, now[self._ingress])
         if now:
             self._networks_of_service[service.id] = set(now)
         for network_id in before - now.keys():

@@ -1,15 +1,18 @@
 """Which nodes' front doors answer, and what those need: routes, certificates, lists of users, pages. Pure.
 
 While any service has a route, each node that is able to and fulfils the cluster's constraints holds all secrets and
-configs that are for the front door (flota/v1/front_door.py); others hear of no route.
+configs that are for the front door (flota/v1/front_door.py); others hear of no route. Nodes get routes with their
+resolutions (flota.specs.routing), which follow the middlewares and services that the routes name.
 """
 
 from collections.abc import Callable, Collection, Iterable
 
 from flota.specs.constraints import node_fits
-from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.resolving import asks_a_service, resolve
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.front_door import PURPOSE, SHOWN
-from flota.v1.objects_pb2 import Config, Node, Secret
+from flota.v1.objects_pb2 import Config, Node, Secret, Service
 
 Key = tuple[str, ...]
 
@@ -25,6 +28,25 @@ class FrontDoors:
         self._needed: set[Key] = set()
         # Services that have routes.
         self.routed: set[str] = set()
+        self.catalog = Catalog()
+        # Those of them whose routes depend on which services can be asked about requests.
+        self._asking: set[str] = set()
+
+    def note_service(self, service: Service) -> set[str]:
+        """Take over what a service offers to routes; returns the services whose routes are to be resolved again."""
+        is_defining, is_asked = self.catalog.set_service(service), self.catalog.set_reachable(service)
+        return (self.routed if is_defining else self._asking if is_asked else set()) - {service.id}
+
+    def add_routes(self, service: Service, told: NetworkService) -> None:
+        """Give the service on the ingress network its resolved routes."""
+        del told.routes[:]
+        told.routes.extend(resolve(service, self.catalog))
+        for route in told.routes:
+            if not route.HasField("router") and not route.auth:
+                # It names nothing, so nodes derive the same (route_order.resolution_of).
+                route.ClearField("resolution")
+        told.trusted_proxies.extend(self.catalog.trusted_proxies)
+        (self._asking.add if asks_a_service(told.routes) else self._asking.discard)(service.id)
 
     def needs(self, node_id: str) -> list[Key]:
         """What the node's front door needs now."""
@@ -36,7 +58,7 @@ class FrontDoors:
             return change
         without = AssignmentChange()
         without.CopyFrom(change)
-        del without.service.routes[:]
+        del without.service.routes[:], without.service.trusted_proxies[:]
         return without
 
     def set_constraints(self, constraints: Iterable[str]) -> bool:
@@ -69,6 +91,8 @@ class FrontDoors:
 
     def set_service(self, service_id: str, has_routes: bool) -> None:
         """The first service with a route brings all that is needed to the nodes, the last takes it away."""
+        if not has_routes:
+            self._asking.discard(service_id)
         if has_routes and not self.routed:
             self.routed.add(service_id)
             self._give(self._open, self._needed)

@@ -20,6 +20,7 @@ from flota.v1.types_pb2 import NodeState, Volume
 
 LONGEST_TEXT = 4096
 LARGEST_BYTES = 64 << 10
+_MOST_DOOR_FAULTS = 5
 MOST_ENTRIES = 10_000
 MOST_SUBNETS = 100
 LARGEST_DESCRIPTION = 256 << 10
@@ -140,6 +141,8 @@ def _shorten(description: NodeDescription) -> None:
     room = LARGEST_DESCRIPTION
     if description.engine.ByteSize() > room // 4:
         description.engine.labels.clear()
+    for key in sorted(description.door_faults)[_MOST_DOOR_FAULTS:]:
+        del description.door_faults[key]
     volumes = list(description.volumes)
     del description.volumes[:]
     if description.ByteSize() > room // 2:

@@ -23,8 +23,10 @@ from flota.manager.operations.rules import check_annotations, check_file_head, c
 from flota.manager.store import Reader, Transaction, View
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, InvalidArgument
+from flota.specs.errors import SpecError
 from flota.specs.ownership import HOOK_SERVICE
-from flota.v1.front_door import CERTIFICATE, DNS, PURPOSE, USERS, is_user, users_of
+from flota.specs.routing.definitions import read_file
+from flota.v1.front_door import CERTIFICATE, DNS, LARGEST_PAGE, MIDDLEWARES, PAGE, PURPOSE, USERS, is_user, users_of
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
@@ -71,6 +73,8 @@ def create_file(
     _admit(tx, op.caller_in(tx), kind.word, made.spec, None)
     if kind.word == SECRET.word and not head_only:
         _check_purpose(spec.annotations, spec.data)
+    elif not head_only:
+        _check_door_config(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
         raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}")
     tx.create(made)
@@ -104,6 +108,8 @@ def relabel_file(
     _admit(tx, caller, kind.word, changed.spec, stored.spec.annotations)
     if kind.word == SECRET.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
         _check_purpose(annotations, changed.spec.data)
+    if kind.word == CONFIG.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
+        _check_door_config(annotations, changed.spec.data)
     if changed != stored:
         tx.update(changed)
     return changed
@@ -150,6 +156,18 @@ def _admit(
 def _check_not_for_managers(caller: Caller, word: str, annotations: Annotations) -> None:
     if is_for_managers(annotations) and not is_admin(caller):
         raise needs_role(caller, f"a {word} with the label {PURPOSE}={annotations.labels[PURPOSE]}")
+
+
+def _check_door_config(annotations: Annotations, data: bytes) -> None:
+    """The front door has to be able to use a page or a file of middlewares. Raises InvalidArgument."""
+    purpose = annotations.labels.get(PURPOSE)
+    if purpose == PAGE and len(data) > LARGEST_PAGE:
+        raise InvalidArgument.of("size of an error page", len(data), f"at most {LARGEST_PAGE} bytes are allowed")
+    if purpose == MIDDLEWARES:
+        try:
+            read_file(data)
+        except SpecError as error:
+            raise InvalidArgument(str(error)) from None
 
 
 def _check_purpose(annotations: Annotations, data: bytes) -> None:

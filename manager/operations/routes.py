@@ -4,9 +4,12 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
-from flota.v1.front_door import PAGE, PURPOSE, USERS, place_of
+from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.resolving import resolve
+from flota.specs.rules.routes import route_key
+from flota.v1.front_door import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
-from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig
 
@@ -14,8 +17,9 @@ from flota.v1.types_pb2 import NodeState, PortConfig
 LEVEL = 2
 # The same for fields that were added to routes later.
 NEWER_LEVEL = 3
-# Where the front door listens on every node.
-PORTS = (80, 443)
+# For routers of labels, and these options.
+ROUTERS_LEVEL = 4
+_NEWEST_OPTIONS = ("auth", "auth_only", "redirect", "rewrite", "burst", "compress")
 
 
 def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:
@@ -29,18 +33,69 @@ def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> No
         tx.check_level("an access log", NEWER_LEVEL)
     if any(route.maintenance for route in spec.routes):
         tx.check_level("a route in maintenance", NEWER_LEVEL)
+    _check_newest(tx, spec)
     for route in spec.routes:
         _check_named(tx, route)
-    asked = {place_of(route) for route in spec.routes}
+    asked: dict[str, list[HttpRoute]] = {}
+    for route in spec.routes:
+        asked.setdefault(place_of(route), []).append(route)
     for other in tx.services:
         if other.id == service_id:
             continue
         for route in other.spec.routes:
-            if place_of(route) in asked:
+            if any(_collide(route, one) for one in asked.get(place_of(route), ())):
                 raise AlreadyExists(
                     f"route {place_of(route)} of service {spec.annotations.name} leads to service "
                     f"{other.spec.annotations.name} already"
                 )
+
+
+def _collide(one: HttpRoute, other: HttpRoute) -> bool:
+    """Of two routes with the same place. Routers may share it, if their rules or priorities differ."""
+    if one.auth_only or (one.protocol in BY_SERVER_NAME) != (other.protocol in BY_SERVER_NAME):
+        return False
+    if one.HasField("router") and other.HasField("router"):
+        # Many stacks bring the same router for all hosts, which redirects to HTTPS.
+        return bool(one.host) and route_key(one) == route_key(other)
+    return _is_plain(one) and _is_plain(other)
+
+
+def _is_plain(route: HttpRoute) -> bool:
+    """Whether its host and path say all about which requests it takes."""
+    return all(
+        one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value.rstrip("/") == route.path
+        for one in route.router.conditions
+    )
+
+
+def _check_newest(tx: Transaction, spec: ServiceSpec) -> None:
+    """While the cluster has managers of earlier releases, routers without guards become the routes that those know."""
+    for route in spec.routes:
+        for option in _NEWEST_OPTIONS:
+            if getattr(route, option):
+                tx.check_level(f"a route with {option.replace('_', '-')}", ROUTERS_LEVEL)
+        if route.protocol > HttpRoute.PROTOCOL_H2C:
+            tx.check_level("a route with this protocol", ROUTERS_LEVEL)
+    if not any(route.HasField("router") for route in spec.routes):
+        return
+    try:
+        tx.check_level("a router of Traefik's labels with a middleware or a finer rule", ROUTERS_LEVEL)
+    except FailedPrecondition:
+        service, catalog = Service(spec=spec), Catalog()
+        catalog.set_service(service)
+        routes: dict[str, HttpRoute] = {}
+        for route in resolve(service, catalog):
+            if route.HasField("router"):
+                result = route.resolution
+                if result.closed or not _is_plain(route) or not all(one.HasField("to_https") for one in result.steps):
+                    raise
+                route.plain = result.http and not result.steps
+                del route.allowed[:]
+            route.ClearField("router")
+            route.ClearField("resolution")
+            routes.setdefault(place_of(route), route).plain |= route.plain
+        del spec.routes[:]
+        spec.routes.extend(routes.values())
 
 
 def _check_named(tx: Transaction, route: HttpRoute) -> None:
@@ -59,6 +114,8 @@ def _check_named(tx: Transaction, route: HttpRoute) -> None:
             raise FailedPrecondition(
                 f"{word} {name} of route {place_of(route)} lacks the label {PURPOSE}={purpose}, with which nodes get it"
             )
+        if purpose == PAGE and len(found.spec.data) > LARGEST_PAGE:
+            raise FailedPrecondition(f"config {name} of route {place_of(route)} has more than {LARGEST_PAGE} bytes")
         tx.require(found)
 
 

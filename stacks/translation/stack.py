@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 
 from flota.specs.errors import within
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
-from flota.specs.syntax.traefik import middlewares_in, read_labels
+from flota.specs.syntax.routes import parse_place
+from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
 from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.tree import Map, Spot
 from flota.stacks.errors import ComposeError
-from flota.stacks.extension import EXTENSION, set_extension
+from flota.stacks.extension import EXTENSION, LABELS, set_extension
 from flota.stacks.fields import fill
 from flota.stacks.model import Stack
 from flota.stacks.translation.builds import take_builds
@@ -23,6 +25,8 @@ from flota.stacks.translation.objects import config_spec, network_spec, secret_s
 from flota.stacks.translation.ordering import CONDITIONS, Cycle, in_order
 from flota.stacks.translation.refusals import SERVICE, refusing
 from flota.stacks.translation.scheduling import set_deploy
+from flota.v1.front_door import AUTH_ONLY
+from flota.v1.network_options import PREDEFINED
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, NetworkAttachmentConfig, RestartPolicy
 
@@ -123,13 +127,31 @@ def _attachments(name: str, key: str, service: Map, spot: Spot, tree: Map) -> li
 
 def _add_labelled_routes(services: Map, specs: dict[str, ServiceSpec], name: str, warnings: list[str]) -> None:
     """Convert services' Traefik labels to routes, unless `routes` is given, even if empty."""
-    middlewares = middlewares_in(spec.annotations.labels for spec in specs.values())
+    proxy = next((key for key in services if web_port(specs[scoped(name, key)])), "")
     for key, service in services.items():
-        if "routes" not in service.get(EXTENSION, ()):
+        if LABELS in service.get(EXTENSION, {}).get("routes", [LABELS]):
             spec = specs[scoped(name, key)]
-            found = read_labels(spec.annotations.labels, middlewares)
+            exposed = (int(port) for port in map(str, service.get("expose", ())) if re.fullmatch("[0-9]{1,4}", port))
+            found = routes_of_labels(spec, exposed)
+            if proxy and found.routes:
+                warnings.append(f"service {key}: {left_to(proxy)}")
+                continue
             spec.routes.extend(found.routes)
             warnings += [f"service {key}: {warning}" for warning in found.warnings]
+    _attach_asked(specs.values())
+
+
+def _attach_asked(specs: Collection[ServiceSpec]) -> None:
+    """Let the front door reach the stack's services that its routes ask about requests."""
+    urls = [route.auth for spec in specs for route in spec.routes if route.auth]
+    if any(route.router.middlewares for spec in specs for route in spec.routes):
+        said = (label for spec in specs for label in traefik_labels(spec).items())
+        urls += [value for key, value in said if key.lower().endswith(".forwardauth.address")]
+    hosts = {host for url in urls for host in re.findall(r"^https?://(?:tasks\.)?([^/:]+)", url)}
+    for spec in specs:
+        names = {spec.annotations.name, *(alias for network in spec.task.networks for alias in network.aliases)}
+        if names & hosts and not spec.routes and not any(one.target in PREDEFINED for one in spec.task.networks):
+            spec.routes.append(parse_place(AUTH_ONLY))
 
 
 def _set_dependencies(spec: ServiceSpec, name: str, service: Map) -> None:

@@ -25,6 +25,8 @@ fetch_program() {  # PACKAGE FILE NAME: the package's file becomes .cache/NAME
 fetch_program docker.io /usr/bin/docker docker/docker
 fetch_program openssh-server /usr/sbin/sshd ssh/sshd
 fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
+[ -x .cache/haproxy-13/haproxy ] || tools/setup/haproxy-13.sh "$PWD/.cache/haproxy-13" >/dev/null 2>&1 \
+  || say "Debian 13's haproxy cannot be had"
 fetch_program runc /usr/sbin/runc runc/runc
 [ -x .cache/runc/runc ] || fetch_program runc /usr/bin/runc runc/runc
 fetch_program caddy /usr/bin/caddy caddy/caddy
@@ -45,4 +47,5 @@ fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cac
     >/dev/null 2>&1 || say "$2 cannot be had"
 }
 fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
+fetch_conda traefik traefik traefik=3.7
 fetch_conda compose docker-compose docker-compose

@@ -89,6 +89,7 @@ def describe(
     devices: Iterable[GenericResource] = (),
     silent_ports: Mapping[str, int] | None = None,
     network_devices: Iterable[str] = (),
+    door_faults: Mapping[str, str] | None = None,
 ) -> NodeDescription:
     """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
 
@@ -115,6 +116,7 @@ def describe(
         door_trouble=door_trouble,
         subnets=subnets,
         silent_ports=silent_ports,
+        door_faults=door_faults,
         network_devices=network_devices,
     )
 

@@ -38,6 +38,10 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     flags["env"] = read_environment(flags["env_file"], flags["env"], os.environ)
     spec = spec_of_flags(image, arguments, flags)
     await fill_in(session, spec)
+    if not spec.routes and (spec.annotations.labels or spec.task.container.labels):
+        from flota.client.routes import follow_labels
+
+        warnings += await follow_labels(session.control, spec, type(spec)())
     if flags["with_registry_auth"]:
         from flota.client.registry_auth import credentials_for
 

@@ -65,6 +65,12 @@ async def ps(
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve, why, lost)
         for host, trouble in sorted({each for service in found for each in service.certificate_troubles.items()}):
             click.echo(f"no certificate for {host}: {trouble}", err=True)
+        if routed := {service.spec.annotations.name for service in found if service.spec.routes}:
+            from flota.cli.output import routes
+
+            for name, line in routes.troubles(await routes.listing_if_known(session, nodes.nodes)):
+                if name in routed and line.startswith("route "):
+                    click.echo(f"{name}: {line}", err=True)
         silent = {id: port for node in nodes.nodes for id, port in node.description.silent_ports.items()}
         for task in tasks:
             if task.id in silent:

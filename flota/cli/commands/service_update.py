@@ -57,6 +57,10 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     flags["env_add"] = read_environment((), flags["env_add"], os.environ, "--env-add")
     spec = changed_spec(found.spec, flags, network_ids)
     await fill_in(session, spec)
+    if any(flags.get(f"{where}label_{how}") for where in ("", "container_") for how in ("add", "rm")):
+        from flota.client.routes import follow_labels
+
+        warnings += await follow_labels(session.control, spec, found.spec)
     if flags["with_registry_auth"]:
         from flota.client.registry_auth import credentials_for
 

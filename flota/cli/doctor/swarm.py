@@ -114,6 +114,7 @@ async def cluster(session: Session) -> list[Finding]:
     return [
         *nodes_found(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
+        *(await route_findings(session, nodes) if any(each.spec.routes for each in services) else ()),
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *clocks(tasks, names),
@@ -174,6 +175,16 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
         yield warning("front door", f"no certificate for {host}: {why}", "retried after 5 minutes, then less often")
     if not silent:
         yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
+
+
+async def route_findings(session: Session, nodes: Iterable[Node]) -> list[Finding]:
+    """Routes that are closed, labels without effect, and what nodes leave out."""
+    from flota.cli.output import routes
+
+    listing = await routes.listing_if_known(session, nodes)
+    lines = [f"{service}: {line}" for service, line in routes.troubles(listing)]
+    lines += [f"{what} is left out: {why}" for what, why in listing.faults.items() if what.startswith("certificate ")]
+    return [warning("front door", line, "`flota route ls` shows all routes") for line in lines]
 
 
 def silent_ports(nodes: Iterable[Node], tasks: Iterable[Task]) -> Iterator[Finding]:

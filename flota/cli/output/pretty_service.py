@@ -12,7 +12,7 @@ from flota.specs.service_tasks import is_asleep
 from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.lost_after import lost_after_text
 from flota.specs.syntax.units import format_cpus, format_duration, format_size, nanoseconds_of
-from flota.v1.front_door import place_of
+from flota.v1.front_door import title_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ContainerSpec, TaskSpec
 from flota.v1.types_pb2 import (
@@ -54,7 +54,7 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
     if spec.routes:
         lines.title("Routes")
         for route in spec.routes:
-            lines.field(place_of(route), f"port {route.port or 80}", 1)
+            lines.field(title_of(route), f"port {route.port or 80}", 1)
     for host, trouble in sorted(service.certificate_troubles.items()):
         lines.field(f"No Certificate for {host}", trouble)
     if spec.HasField("lost_after"):

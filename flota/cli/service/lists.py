@@ -237,6 +237,12 @@ def _change_routes(spec: ServiceSpec, flags: Flags) -> None:
                 "--port says where routes lead, and there is none: --route HOST makes one, -p publishes a port"
             )
     if added or gone:
+        # Routers of labels may share a place; a route for it takes the place of them all.
+        places = {*gone, *map(place_of, added)}
+        for index in reversed(range(len(spec.routes))):
+            place = place_of(spec.routes[index])
+            if place in places and place in map(place_of, spec.routes[:index]):
+                del spec.routes[index]
         _change_list(spec.routes, added, gone, place_of, missing="--route-rm")
     for flag in ("access_log", "maintenance"):
         if flags.get(flag) is not None:

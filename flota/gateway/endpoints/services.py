@@ -9,10 +9,10 @@ from aiohttp import web
 from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.translation import requests
-from flota.gateway.translation.routes import follow_labels
 from flota.rpc.errors import InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_json import keep_ours
+from flota.specs.syntax import traefik
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     GetServiceRequest,
@@ -65,7 +65,7 @@ async def create(call: Call) -> web.StreamResponse:
     """A new service."""
     given = await call.body()
     spec = requests.service_spec(given)
-    warnings = [] if given.has("Routes") else follow_labels(spec, ServiceSpec())
+    warnings = [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
     made = await call.backend.control.CreateService(CreateServiceRequest(spec=spec))
     return answer({"ID": made.service.id, "Warnings": [*warnings, *made.warnings] or None}, 201)
@@ -85,10 +85,19 @@ async def update(call: Call) -> web.StreamResponse:
         request.spec.CopyFrom(requests.service_spec(given))
         stored = await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))
         keep_ours(given, request.spec, stored.service.spec)
-        warnings = [] if given.has("Routes") else follow_labels(request.spec, stored.service.spec)
+        if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
+            warnings = await _follow_labels(call, request.spec, stored.service.spec)
         request.spec.task.container.registry_auth = call.registry_auth()
     done = await call.backend.control.UpdateService(request)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
+
+
+async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) -> list[str]:
+    """Give `asked` the routes of its labels for Traefik, if those have changed. Returns warnings."""
+    if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
+        return []
+    services = (await call.backend.control.ListServices(ListServicesRequest())).services
+    return traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
 
 
 async def remove(call: Call) -> web.StreamResponse:

@@ -22,6 +22,8 @@ def keep_swarm_unknown_to_docker(asked: ClusterSpec, given: Fields, stored: Clus
         asked.floating_addresses[:] = stored.floating_addresses
     if not given.has("InternalDomains"):
         asked.internal_domains[:] = stored.internal_domains
+    if not given.has("TrustedProxies"):
+        asked.trusted_proxies[:] = stored.trusted_proxies
     if not given.has("FrontDoorConstraints"):
         asked.front_door_constraints[:] = stored.front_door_constraints
     if not given.has("EncryptNetworks"):

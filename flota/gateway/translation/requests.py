@@ -181,6 +181,7 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
         spec.acme.CopyFrom(asked_acme(given.part("Acme")))
     spec.floating_addresses[:] = given.texts("FloatingAddresses")
     spec.internal_domains[:] = given.texts("InternalDomains")
+    spec.trusted_proxies[:] = given.texts("TrustedProxies")
     spec.front_door_constraints[:] = given.texts("FrontDoorConstraints")
     if given.flag("EncryptNetworks"):
         spec.encryption.encrypt_networks = True

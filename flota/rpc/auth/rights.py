@@ -18,6 +18,7 @@ Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetS
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/GetStack Control/PlanStack Control/WatchStackRun
+Control/ListRoutes
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.

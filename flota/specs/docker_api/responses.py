@@ -101,12 +101,21 @@ def task(task: objects.Task, networks: Networks | None = None) -> Json:
         NetworksAttachments=[
             {"Network": _network_of(each.network_id, networks or {}), "Addresses": list(each.addresses)}
             for each in task.networks
+            if not _is_for_routes(task, each.network_id, networks or {})
         ],
         GenericResources=[to_json(each) for each in task.assigned_generic],
     )
     if task.HasField("job_iteration"):
         shape["JobIteration"] = {"Index": task.job_iteration.index}
     return shape
+
+
+def _is_for_routes(task: objects.Task, network_id: str, networks: Networks) -> bool:
+    """Whether the task is on the ingress network for the front door alone. In Docker it would not be there, and a
+    Traefik, which takes any of a task's addresses, cannot reach it there.
+    """
+    is_published = any(not port.publish_mode for port in task.endpoint.spec.ports)
+    return network_id in networks and networks[network_id].spec.ingress and not is_published
 
 
 def _network_of(id: str, networks: Networks) -> Json:
@@ -365,6 +374,7 @@ def cluster(cluster: objects.Cluster) -> Json:
             Acme=shown_acme(spec.acme) if spec.HasField("acme") else None,
             FloatingAddresses=list(spec.floating_addresses) or None,
             InternalDomains=list(spec.internal_domains) or None,
+            TrustedProxies=list(spec.trusted_proxies) or None,
             FrontDoorConstraints=list(spec.front_door_constraints) or None,
         ),
         "TLSInfo": _tls_info(cluster.root_ca),

@@ -8,7 +8,7 @@ from flota.specs import constraints
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.rules.images import check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
-from flota.specs.rules.routes import HOST, MOST_HOST
+from flota.specs.rules.routes import HOST, MOST_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
 from flota.specs.words import check_word
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
@@ -42,6 +42,7 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
         _check_acme(spec.acme)
     _check_floating_addresses(spec.floating_addresses)
     check_each("internal_domains", spec.internal_domains, _check_internal_domain)
+    check_networks("trusted_proxies", "trusted proxy", spec.trusted_proxies)
     check_each("front_door_constraints", spec.front_door_constraints, _check_door_constraint)
     if spec.HasField("default_log_driver"):
         with within("default_log_driver"):

@@ -9,15 +9,22 @@ from flota.specs.errors import BadValue, did_you_mean
 from flota.specs.syntax.pairs import split_fields
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration, parse_size
-from flota.v1.front_door import place_of
+from flota.v1.front_door import AUTH_ONLY, LATCH, allowed_of, place_of
 from flota.v1.routes_pb2 import HttpRoute
 
 FORM = "HOST[/PATH] is needed, such as shop.example.com, *.example.com/api or /api for any host"
-PROTOCOLS = {"http": HttpRoute.PROTOCOL_HTTP, "h2c": HttpRoute.PROTOCOL_H2C}
+PROTOCOLS = {
+    "http": HttpRoute.PROTOCOL_HTTP, "h2c": HttpRoute.PROTOCOL_H2C, "https": HttpRoute.PROTOCOL_HTTPS,
+    "tcp": HttpRoute.PROTOCOL_TCP, "passthrough": HttpRoute.PROTOCOL_PASSTHROUGH,
+}  # fmt: skip
 _SWITCHES = {
     "strip-path": "strip_path", "plain": "plain", "access-log": "access_log", "maintenance": "maintenance",
+    "compress": "compress",
 }  # fmt: skip
-_NAMES = {"users": "users_secret", "error-page": "error_page"}
+_NAMES = {
+    "users": "users_secret", "error-page": "error_page", "auth": "auth", "sign-in": "sign_in", "redirect": "redirect",
+    "rewrite": "rewrite",
+}  # fmt: skip
 _HEADERS = {"request-header": "request_headers", "response-header": "response_headers"}
 _KEYS = (
     "port",
@@ -28,6 +35,8 @@ _KEYS = (
     "allow",
     "max-body",
     "max-requests",
+    "burst",
+    "auth-header",
     *_SWITCHES,
     *_NAMES,
     *_HEADERS,
@@ -46,7 +55,9 @@ def parse_route(text: str) -> HttpRoute:
         if not value:
             raise BadValue(text, f"{field!r} must be key=value{did_you_mean(key, _KEYS)}")
         match key:
-            case "users" | "error-page":
+            case "auth-header":
+                route.auth_headers.append(value)
+            case _ if key in _NAMES:
                 setattr(route, _NAMES[key], value)
             case "port":
                 route.port = port_number(value, text)
@@ -64,8 +75,10 @@ def parse_route(text: str) -> HttpRoute:
                 route.allowed.append(value)
             case "max-body":
                 route.max_body_bytes = parse_size(value)
-            case "max-requests" if value.isascii() and value.isdigit() and 0 < int(value) < 1 << 32:
-                route.max_requests = int(value)
+            case "max-requests" | "burst" if value.isascii() and value.isdigit() and 0 < int(value[:11]) < 1 << 32:
+                setattr(route, key.replace("-", "_"), int(value))
+            case "burst":
+                raise BadValue(text, f"{value!r} is no number of requests")
             case "max-requests":
                 raise BadValue(text, f"{value!r} is no number of requests per second")
             case "request-header" | "response-header":
@@ -75,12 +88,16 @@ def parse_route(text: str) -> HttpRoute:
                 getattr(route, _HEADERS[key])[name] = content.strip()
             case _:
                 raise BadValue(text, f"the key {key!r} is not known{did_you_mean(key, _KEYS)}")
+    if route.auth and not route.allowed:
+        route.allowed.append(LATCH)
     return route
 
 
 def parse_place(text: str, whole: object = None) -> HttpRoute:
     """HOST[/PATH] alone. Raises BadValue."""
     whole = text if whole is None else whole
+    if text == AUTH_ONLY:
+        return HttpRoute(auth_only=True, allowed=[LATCH])
     scheme, there, _ = text.partition("://")
     if there:
         raise BadValue(whole, f"without {scheme}://, as http and https lead to the same")
@@ -104,11 +121,14 @@ def route_text(route: HttpRoute) -> str:
         words.append(f"cookie={route.sticky_cookie}")
     words += [f"user={user}" for user in route.users]
     words += [f"{word}={name}" for word, field in _NAMES.items() if (name := getattr(route, field))]
-    words += [f"allow={network}" for network in route.allowed]
+    words += [f"allow={network}" for network in allowed_of(route)]
+    words += [f"auth-header={name}" for name in route.auth_headers]
     if route.max_body_bytes:
         words.append(f"max-body={route.max_body_bytes}")
     if route.max_requests:
         words.append(f"max-requests={route.max_requests}")
+    if route.burst:
+        words.append(f"burst={route.burst}")
     if route.HasField("timeout"):
         words.append(f"timeout={format_duration(nanoseconds_of(route.timeout))}")
     for word, field in _HEADERS.items():

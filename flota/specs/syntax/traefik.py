@@ -1,8 +1,7 @@
-"""Converts services' Traefik labels to routes of the front door. Pure.
+"""Converts the routers in a service's Traefik labels to routes of the front door. Pure.
 
-Supported are routers' rules of Host, Path and PathPrefix, entry points, the service's port, scheme and sticky cookie,
-and the middlewares redirectScheme, stripPrefix, basicAuth, headers and chain (Traefik's reference for Docker, v2, v3).
-Everything else is reported. A router with an unsupported option that may restrict access is left out.
+A router that cannot be honoured becomes a closed route, so that its requests reach no other one. Middlewares and entry
+points are only named here: managers look them up (flota.specs.routing).
 """
 
 from __future__ import annotations
@@ -12,246 +11,281 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.rules.routes import check_route
+from flota.specs.rules.routes import MOST_CONDITIONS, check_condition, check_route, is_host, is_path, route_key
 from flota.specs.syntax.ports import port_number
-from flota.v1.front_door import place_of
-from flota.v1.routes_pb2 import HttpRoute
+from flota.specs.syntax.traefik_rules import Alternative, Unknown, parse_rule
+from flota.v1.front_door import BY_SERVER_NAME, LATCH, PORTS, place_of
+from flota.v1.routes_pb2 import HttpRoute, RouteCondition
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import PortConfig
 
-_ROUTERS, _SERVICES, _MIDDLEWARES = (f"traefik.http.{kind}." for kind in ("routers", "services", "middlewares"))
-# Entry points may have any name; these usually mean the one without TLS.
-_WITHOUT_TLS = {"web", "http", "insecure"}
+# Name of a router, service or middleware → its options, in small letters → their values.
+Sections = dict[str, dict[str, str]]
+
 _COOKIE = "flota"
-# Middlewares that can be ignored safely, as they do not restrict access.
-_HARMLESS = {"buffering", "circuitbreaker", "compress", "contenttype", "errors", "inflightreq", "ratelimit", "retry"}
-# Labels that are supported, or that have no effect here.
-_KNOWN = re.compile(
-    r"traefik\.(enable|(docker|swarm)\..+|tags|constraint-label[\w-]*|http\.(middlewares\..+"
-    r"|routers\.[^.]+\.(entrypoints|middlewares|rule|rulesyntax|service|tls(\..+)?)"
-    r"|services\.[^.]+\.loadbalancer\.(passhostheader|server\.(port|scheme)|sticky(\.cookie(\.\w+)?)?)))"
+_SECTION = re.compile(r"traefik\.(http|tcp)\.(routers|services|middlewares)\.([^.]+)\.(.+)", re.IGNORECASE)
+# Labels for Traefik's own view of Docker.
+_NO_EFFECT = re.compile(r"traefik\.(enable|(docker|swarm)\..+|tags|constraint-label[\w-]*)", re.IGNORECASE)
+_ROUTER_OPTION = re.compile(
+    r"rule|rulesyntax|entrypoints|middlewares|service|priority|observability\.\w+"
+    r"|tls(\.(certresolver|options|passthrough|domains\[\d+\]\.(main|sans)))?"
 )
-_TOKEN = re.compile(r"\s*(?:(&&|\|\||[!(),])|`([^`]*)`|\"([^\"]*)\"|([A-Za-z]+))\s*")
-# Conditions that must all hold: matchers, each with a value.
-Way = tuple[tuple[str, str], ...]
+_SERVICE_OPTION = re.compile(
+    r"loadbalancer\.(passhostheader|server\.(port|scheme)|sticky(\.cookie(\.(name|httponly))?)?)"
+)
+_PROTOCOLS = {"http": HttpRoute.PROTOCOL_HTTP, "h2c": HttpRoute.PROTOCOL_H2C, "https": HttpRoute.PROTOCOL_HTTPS}
+_HOST_IN_RULE = re.compile(r"""Host(?:SNI)?\(\s*[`"']?([\w.*-]+)""", re.IGNORECASE)
+_PATHS = (RouteCondition.KIND_PATH, RouteCondition.KIND_PATH_PREFIX)
 
 
 @dataclass
 class Labels:
-    """Routes, and warnings about unsupported labels."""
+    """Routes, and warnings about labels that have no effect."""
 
     routes: list[HttpRoute] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
-def middlewares_in(services: Iterable[Mapping[str, str]]) -> dict[str, str]:
-    """The labels that define middlewares, of all services together."""
-    entries = ((key.lower(), value) for labels in services for key, value in labels.items())
-    return {key: value for key, value in entries if key.startswith(_MIDDLEWARES)}
+def traefik_labels(spec: ServiceSpec) -> dict[str, str]:
+    """Those of the service; if it has none, those of its containers, where files for one machine have them."""
+    return _for_traefik(spec.annotations.labels) or _for_traefik(spec.task.container.labels)
 
 
-def read_labels(labels: Mapping[str, str], middlewares: Mapping[str, str] | None = None) -> Labels:
-    """The routes of a service with these labels. `middlewares` are those that other services define."""
-    found = Labels()
-    own = {key.lower(): value for key, value in labels.items() if key.lower().startswith("traefik.")}
-    if own.get("traefik.enable", "").lower() == "false":
-        return found
-    shared = {**(middlewares or {}), **middlewares_in([labels])}
-    found.warnings += [f"label {key} has no meaning here" for key in sorted(own) if not _KNOWN.fullmatch(key)]
-    names = sorted({key.removeprefix(_ROUTERS).partition(".")[0] for key in own if key.startswith(_ROUTERS)})
-    routes: dict[str, HttpRoute] = {}
-    only_redirect: set[str] = set()
-    for name in names:
-        if own.get(f"{_ROUTERS}{name}.service", "").endswith("@internal"):
-            # Traefik's own dashboard.
-            continue
-        try:
-            router = _Router(name, own, shared, found.warnings)
-            for route in router.routes():
-                check_route(route)
-                _join(routes, only_redirect, route, router.redirects)
-        except BadValue as error:
-            found.warnings.append(f"router {name} of the labels is left out: {error}")
-        except SpecError as error:
-            found.warnings.append(f"router {name} of the labels is left out: {error}")
-    # Drop routes that only redirect to https where no router serves it: their target is unknown.
-    found.routes = [route for place, route in routes.items() if place not in only_redirect]
+def routes_of_labels(spec: ServiceSpec, exposed: Iterable[int] = ()) -> Labels:
+    """Routers that name no port lead to the lowest of the service's published and `exposed` ports, as in Traefik."""
+    labels = traefik_labels(spec)
+    ports = [port.target_port for port in spec.endpoint.ports if port.protocol == PortConfig.PROTOCOL_TCP]
+    found = read_labels(labels, min((*ports, *exposed), default=0))
+    if unused := _for_traefik(spec.task.container.labels).keys() - labels.keys():
+        found.warnings.append(f"label {min(unused)} of the container is not read: put it beside those of the service")
     return found
 
 
-def _join(routes: dict[str, HttpRoute], only_redirect: set[str], route: HttpRoute, redirects: bool) -> None:
-    """Merge two routers for the same host and path: one with TLS, and one without, which often only redirects."""
-    place = place_of(route)
-    there = routes.get(place)
-    if there is None or place in only_redirect:
-        routes[place] = route
-        only_redirect.discard(place)
-        if redirects:
-            only_redirect.add(place)
-    elif not redirects:
-        there.plain |= route.plain
+def web_port(spec: ServiceSpec) -> PortConfig | None:
+    """Port 80 or 443, if the service publishes it, as a real Traefik does."""
+    ports = (port for port in spec.endpoint.ports if port.protocol == PortConfig.PROTOCOL_TCP)
+    return min((port for port in ports if port.published_port in PORTS), key=lambda p: p.publish_mode, default=None)
 
 
-class _Router:
-    """One router of the labels. Raises BadValue for unsupported options."""
-
-    def __init__(self, name: str, own: Mapping[str, str], shared: Mapping[str, str], warnings: list[str]) -> None:
-        self._own, self._shared, self._warnings = own, shared, warnings
-        said = {key.removeprefix(f"{_ROUTERS}{name}."): value for key, value in own.items()
-                if key.startswith(f"{_ROUTERS}{name}.")}  # fmt: skip
-        self._rule = said.get("rule", "")
-        self._base = HttpRoute()
-        self._prefixes: list[str] = []
-        self.redirects = False
-        entries = set(_list(said.get("entrypoints", "").lower()))
-        has_tls = any(key.partition(".")[0] == "tls" and value.lower() != "false" for key, value in said.items())
-        self._base.plain = bool(entries & _WITHOUT_TLS) if entries else not has_tls
-        self._set_service(said.get("service", "").lower())
-        for middleware in _list(said.get("middlewares", "")):
-            self._apply(middleware.lower())
-
-    def routes(self) -> Iterator[HttpRoute]:
-        """One route for each alternative of the rule."""
-        for way in _ways(self._rule):
-            route = HttpRoute()
-            route.CopyFrom(self._base)
-            for matcher, value in way:
-                match matcher:
-                    case "host" if not route.host:
-                        route.host = value.lower()
-                    case "path" | "pathprefix" if not route.path:
-                        route.path = value.rstrip("/")
-                    case _:
-                        raise BadValue(self._rule, f"{matcher} is not understood there")
-            if self._prefixes and not {route.path, f"{route.path}/"} & set(self._prefixes):
-                raise BadValue(",".join(self._prefixes), "stripPrefix can only take away the path of the rule")
-            route.strip_path = bool(self._prefixes)
-            yield route
-
-    def _set_service(self, name: str) -> None:
-        names = sorted(
-            {key.removeprefix(_SERVICES).partition(".")[0] for key in self._own if key.startswith(_SERVICES)}
-        )
-        name = name.partition("@")[0] or (names[0] if len(names) == 1 else "")
-        if not name and names:
-            raise BadValue(", ".join(names), "the router has to say which of these services it leads to")
-        if name and name not in names:
-            raise BadValue(name, "there is no such service in the labels")
-        start = f"{_SERVICES}{name}.loadbalancer."
-        if port := self._own.get(f"{start}server.port"):
-            self._base.port = port_number(port, port)
-        scheme = self._own.get(f"{start}server.scheme", "http").lower()
-        if scheme not in ("http", "h2c"):
-            raise BadValue(scheme, "programs are spoken to in http or h2c")
-        self._base.protocol = HttpRoute.PROTOCOL_H2C if scheme == "h2c" else HttpRoute.PROTOCOL_HTTP
-        if any(key.startswith(f"{start}sticky") and value.lower() != "false" for key, value in self._own.items()):
-            self._base.sticky_cookie = self._own.get(f"{start}sticky.cookie.name", _COOKIE)
-
-    def _apply(self, name: str) -> None:
-        name, _, provider = name.partition("@")
-        start = f"{_MIDDLEWARES}{name}."
-        said = {key.removeprefix(start): value for key, value in self._shared.items() if key.startswith(start)}
-        if not said or provider not in ("", "docker", "swarm"):
-            raise BadValue(name, "there is no such middleware in the labels")
-        for key, value in sorted(said.items()):
-            kind, _, option = key.partition(".")
-            match kind, option.partition(".")[0]:
-                case "chain", "middlewares":
-                    for one in _list(value):
-                        if one.lower() != name:
-                            self._apply(one.lower())
-                case "redirectscheme", "scheme" if value.lower() == "https":
-                    self.redirects, self._base.plain = True, False
-                case "redirectscheme", "permanent" | "port":
-                    pass
-                case "stripprefix", "prefixes":
-                    self._prefixes += _list(value)
-                case "stripprefix", "forceslash":
-                    pass
-                case "basicauth", "users":
-                    self._base.users.extend(_list(value))
-                case "basicauth", "realm" | "removeheader":
-                    pass
-                case "ipallowlist" | "ipwhitelist", "sourcerange":
-                    self._base.allowed.extend(_list(value))
-                case "ratelimit", "average" if value.isdigit() and "period" not in str(sorted(said)):
-                    self._base.max_requests = int(value)
-                case "buffering", "maxrequestbodybytes" if value.isdigit():
-                    self._base.max_body_bytes = int(value)
-                case "headers", "customrequestheaders" | "customresponseheaders" as which:
-                    header = option.partition(".")[2]
-                    field = "request_headers" if which == "customrequestheaders" else "response_headers"
-                    getattr(self._base, field)[header] = value
-                case ("headers", _) | (_, _) if kind == "headers" or kind in _HARMLESS:
-                    self._warnings.append(f"label {start}{key} has no meaning here")
-                case _:
-                    raise BadValue(f"{name}: {key}", "this middleware is not understood")
+def proxy_among(asked: ServiceSpec, stored: Iterable[ServiceSpec]) -> str:
+    """The name of a service that publishes port 80 or 443 once `asked` is stored; empty if none does."""
+    specs = (asked, *(spec for spec in stored if spec.annotations.name != asked.annotations.name))
+    return next((spec.annotations.name or "itself" for spec in specs if web_port(spec)), "")
 
 
-def _list(text: str) -> list[str]:
+def left_to(name: str) -> str:
+    """The warning for labels that give no routes because of this service."""
+    return f"labels for Traefik are left to service {name}, which publishes port 80 or 443"
+
+
+def follow_labels(asked: ServiceSpec, stored: ServiceSpec, proxy: str = "") -> list[str]:
+    """If the labels changed, replace the routes that came from them. Returns warnings for the user.
+
+    `asked` has the routes of `stored`, or newer ones. `proxy` is a service that publishes port 80 or 443.
+    """
+    if traefik_labels(asked) == traefik_labels(stored):
+        return []
+    routers = {route.router.name: route for route in asked.routes if route.HasField("router")}
+    found = routes_of_labels(asked)
+    # Earlier releases did not mark the routes of labels.
+    former = set() if routers else {place_of(route) for route in routes_of_labels(stored).routes}
+    own = [route for route in asked.routes if not route.HasField("router") and place_of(route) not in former]
+    if proxy and found.routes and len(own) == len(asked.routes):
+        return [left_to(proxy)]
+    for route in found.routes:
+        if before := routers.get(route.router.name):
+            route.access_log, route.maintenance = before.access_log, before.maintenance
+            route.port = route.port or before.port
+    kept = [HttpRoute.FromString(route.SerializeToString()) for route in (*found.routes, *own)]
+    del asked.routes[:]
+    asked.routes.extend(kept)
+    return found.warnings
+
+
+def sections(labels: Mapping[str, str], protocol: str, kind: str) -> Sections:
+    """The `routers`, `services` or `middlewares` of `http` or `tcp`. Only their names keep capital letters."""
+    found: Sections = {}
+    for key, value in sorted(labels.items()):
+        parts = _SECTION.fullmatch(key)
+        if parts and (parts[1].lower(), parts[2].lower()) == (protocol, kind):
+            found.setdefault(parts[3], {})[parts[4].lower()] = value
+    return found
+
+
+def is_enabled(labels: Mapping[str, str]) -> bool:
+    """Whether Traefik would read the labels."""
+    return all(is_true(value) for key, value in labels.items() if key.lower() == "traefik.enable")
+
+
+def is_true(text: str) -> bool:
+    """As Go reads a flag."""
+    return text.lower() in ("1", "t", "true")
+
+
+def split_list(text: str) -> list[str]:
+    """The items of a list in a label."""
     return [one.strip() for one in text.split(",") if one.strip()]
 
 
-def _ways(rule: str) -> list[Way]:
-    """A rule as a list of alternatives. Raises BadValue."""
-    tokens: list[tuple[str, str]] = []
-    at = 0
-    while at < len(rule):
-        found = _TOKEN.match(rule, at)
-        if found is None:
-            raise BadValue(rule, f"{rule[at : at + 10]!r} is not understood there")
-        sign, quoted, double, word = found.groups()
-        tokens.append((sign, "") if sign else ("word", word.lower()) if word else ("text", quoted or double or ""))
-        at = found.end()
-    tokens.append(("end", ""))
-    reader = _Reader(rule, tokens)
-    ways = reader.either()
-    reader.expect("end")
-    if len(ways) > 100:
-        raise BadValue(rule[:60], "it has more than 100 ways to be fulfilled")
-    return ways
+def read_labels(labels: Mapping[str, str], usual_port: int = 0) -> Labels:
+    """The routes of a service with these labels."""
+    found = Labels()
+    labels = _for_traefik(labels)
+    if not is_enabled(labels):
+        return found
+    ignored = [key for key in sorted(labels) if not _NO_EFFECT.fullmatch(key) and not _SECTION.fullmatch(key)]
+    routes: list[HttpRoute] = []
+    for protocol in ("http", "tcp"):
+        routers, services = sections(labels, protocol, "routers"), sections(labels, protocol, "services")
+        ignored += _other_options(protocol, "services", services, _SERVICE_OPTION)
+        # Traefik drops all labels of a service for one that it does not know: it may be a mistyped guard.
+        unknown = next(_other_options(protocol, "routers", routers, _ROUTER_OPTION), "")
+        for name, options in routers.items():
+            base = _base(name, options, services, protocol, usual_port)
+            if unknown:
+                base.router.closed = f"the label {unknown} is not known"
+            routes += _alternatives(base, options.get("rule", ""), labels, found.warnings)
+    # Of equal routers Traefik takes any; all but one would be refused as the same route.
+    unique: dict[object, HttpRoute] = {}
+    for route in sorted(routes, key=lambda one: (not one.router.closed, -len(one.router.middlewares))):
+        unique.setdefault(route_key(route), route)
+    found.routes = [route for route in routes if unique[route_key(route)] is route]
+    hidden = {route.router.name for route in routes} - {route.router.name for route in found.routes}
+    found.warnings += [f"router {name} gets no request: another one has the same rule" for name in sorted(hidden)]
+    found.warnings += [f"label {key} has no meaning here" for key in ignored]
+    if not routes and not found.warnings and sections(labels, "http", "services"):
+        found.warnings.append("the labels for Traefik have no router with a rule, so there is no route")
+    return found
 
 
-class _Reader:
-    """Reads tokens from the left: || binds less than &&."""
+def _for_traefik(labels: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in labels.items() if key[:8].lower() == "traefik."}
 
-    def __init__(self, rule: str, tokens: list[tuple[str, str]]) -> None:
-        self._rule, self._tokens = rule, tokens
 
-    def expect(self, kind: str) -> str:
-        found, text = self._tokens.pop(0) if self._tokens else ("end", "")
-        if found != kind:
-            raise BadValue(
-                self._rule, f"{text or found!r} is not understood there" if found != "end" else "it breaks off"
-            )
-        return text
+def _other_options(protocol: str, kind: str, found: Sections, known: re.Pattern[str]) -> Iterator[str]:
+    for name, options in found.items():
+        yield from (f"traefik.{protocol}.{kind}.{name}.{key}" for key in options if not known.fullmatch(key))
 
-    def either(self) -> list[Way]:
-        ways = self._both()
-        while self._tokens[0][0] == "||":
-            self.expect("||")
-            ways += self._both()
-        return ways
 
-    def _both(self) -> list[Way]:
-        ways = self._one()
-        while self._tokens[0][0] == "&&":
-            self.expect("&&")
-            others = self._one()
-            if len(ways) * len(others) > 1000:
-                raise BadValue(self._rule[:60], "it has too many ways to be fulfilled")
-            ways = [(*one, *other) for one in ways for other in others]
-        return ways
+def _base(name: str, options: Mapping[str, str], services: Sections, protocol: str, usual_port: int) -> HttpRoute:
+    """What the alternatives of a router have in common."""
+    route = HttpRoute(allowed=[LATCH], port=usual_port)
+    router = route.router
+    router.name = name[:200]
+    router.priority = len(options.get("rule", "").encode())
+    router.tls = is_true(options.get("tls", "")) or any(key.startswith("tls.") for key in options)
+    if protocol == "tcp":
+        passes = is_true(options.get("tls.passthrough", ""))
+        route.protocol = HttpRoute.PROTOCOL_PASSTHROUGH if passes else HttpRoute.PROTOCOL_TCP
+    bare = HttpRoute.FromString(route.SerializeToString())
+    router.entry_points.extend(split_list(options.get("entrypoints", "")))
+    router.middlewares.extend(split_list(options.get("middlewares", "")))
+    router.tls_options = options.get("tls.options", "")
+    try:
+        if not re.fullmatch(r"[-+]?[0-9]{1,19}", priority := options.get("priority", "0")):
+            raise BadValue(priority, "the priority is no number")
+        router.priority = bare.router.priority = max(-(1 << 62), min(int(priority), 1 << 62)) or router.priority
+        _set_service(route, options.get("service", ""), services)
+    except BadValue as error:
+        router.closed = str(error)[-300:]
+    try:
+        check_route(route)
+    except SpecError as error:
+        bare.router.closed = str(error)[-300:]
+        return bare
+    return route
 
-    def _one(self) -> list[Way]:
-        if self._tokens[0][0] == "(":
-            self.expect("(")
-            ways = self.either()
-            self.expect(")")
-            return ways
-        matcher = self.expect("word")
-        self.expect("(")
-        values = [self.expect("text")]
-        while self._tokens[0][0] == ",":
-            self.expect(",")
-            values.append(self.expect("text"))
-        self.expect(")")
-        return [((matcher, value),) for value in values]
+
+def _set_service(route: HttpRoute, reference: str, services: Sections) -> None:
+    name, _, provider = reference.partition("@")
+    if reference == "noop@internal":
+        # It only redirects; managers close it behind its middlewares.
+        route.router.middlewares.append(reference)
+        return
+    if provider == "internal":
+        raise BadValue(reference, "that is a part of Traefik itself")
+    if not name and len(services) > 1:
+        raise BadValue(", ".join(services), "the router has to say which of these services it leads to")
+    if name and (name not in services or provider not in ("", "docker", "swarm")):
+        raise BadValue(reference, "there is no such service in the labels")
+    options = services.get(name) or next(iter(services.values()), {})
+    if other := next((key for key in options if not key.startswith("loadbalancer.") or key.endswith(".url")), ""):
+        raise BadValue(other, "requests can only go to the service's own tasks")
+    if port := options.get("loadbalancer.server.port"):
+        route.port = port_number(port, port)
+    if route.protocol in BY_SERVER_NAME:
+        return
+    scheme = options.get("loadbalancer.server.scheme", "http").lower()
+    if scheme not in _PROTOCOLS:
+        raise BadValue(scheme, f"the scheme is not one of {', '.join(_PROTOCOLS)}")
+    route.protocol = _PROTOCOLS[scheme]
+    switches = ("loadbalancer.sticky", "loadbalancer.sticky.cookie")
+    if any(key.startswith(switches[0]) and (key not in switches or is_true(said)) for key, said in options.items()):
+        route.sticky_cookie = options.get("loadbalancer.sticky.cookie.name", _COOKIE)
+
+
+def _alternatives(base: HttpRoute, rule: str, labels: Mapping[str, str], warnings: list[str]) -> Iterator[HttpRoute]:
+    """A route for each alternative of the rule."""
+    name = base.router.name
+    try:
+        if not rule.strip():
+            raise BadValue(rule, "it has no rule")
+        alternatives = parse_rule(rule)
+    except BadValue as error:
+        # The hosts that it names are closed, whatever else it says.
+        unknown = Unknown(f"invalid rule {error}" if rule.strip() else error.allowed)
+        alternatives = [(condition, unknown) for condition in _hosts_in([rule])] if rule.strip() else []
+        if not alternatives:
+            warnings.append(f"router {name} gives no route: {unknown.why}")
+    for alternative in alternatives:
+        route = _route(base, alternative)
+        if isinstance(route, str):
+            warnings.append(f"router {name} gives no route for {route}")
+        elif route.host or route.router.closed == base.router.closed:
+            yield route
+        else:
+            # Without the matcher that was not understood it would close the hosts of all services.
+            hosts = _hosts_in(labels.values())
+            warnings += [] if hosts else [f"router {name} gives no route: {route.router.closed}"]
+            narrowed = (_route(base, (host, *alternative)) for host in hosts)
+            yield from (one for one in narrowed if not isinstance(one, str))
+
+
+def _hosts_in(rules: Iterable[str]) -> list[RouteCondition]:
+    hosts = {host.lower().removesuffix(".") for rule in rules for host in _HOST_IN_RULE.findall(rule)}
+    return [RouteCondition(kind=RouteCondition.KIND_HOST, value=host) for host in sorted(filter(is_host, hosts))]
+
+
+def _route(base: HttpRoute, alternative: Alternative) -> HttpRoute | str:
+    """The route, or which requests no route can have."""
+    route = HttpRoute()
+    route.CopyFrom(base)
+    router = route.router
+    for condition in alternative:
+        if isinstance(condition, Unknown):
+            router.closed = condition.why[-300:]
+            continue
+        is_own_host = condition.kind == RouteCondition.KIND_HOST and not condition.negated
+        if is_own_host and not is_host(condition.value):
+            return f"{condition.value[:80]!r}, which is no host name"
+        try:
+            check_condition(condition)
+        except SpecError as error:
+            router.closed = str(error)[-300:]
+            continue
+        if is_own_host and not route.host:
+            route.host = condition.value
+        elif len(router.conditions) == MOST_CONDITIONS:
+            router.closed = f"an alternative of its rule has more than {MOST_CONDITIONS} conditions"
+        elif (condition.kind, condition.value, condition.negated) != (RouteCondition.KIND_PATH_PREFIX, "/", False):
+            router.conditions.append(condition)
+    paths = [one.value.rstrip("/") for one in router.conditions if one.kind in _PATHS and not one.negated]
+    route.path = max(filter(is_path, paths), key=len, default="")
+    if route.protocol in BY_SERVER_NAME:
+        if not route.host or not router.tls:
+            return "TCP without a TLS server name: publish the port instead"
+        if router.conditions:
+            router.closed = "a TCP router can only match by HostSNI"
+        route.path = ""
+        del router.conditions[:]
+    return route

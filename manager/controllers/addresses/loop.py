@@ -12,10 +12,11 @@ from typing import Any, Protocol
 import structlog
 
 from flota.base.background import TaskGroup
-from flota.manager.controllers.addresses.grants import Grants, successors
+from flota.manager.controllers.addresses.grants import Grants, fits, successors
 from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs.constraints import node_fits
 from flota.v1.dispatcher_pb2 import RenewAddressesRequest, RenewAddressesResponse
 from flota.v1.dispatcher_pb2_grpc import FloatingAddressesServicer
 from flota.v1.floating_addresses import LEASE
@@ -89,7 +90,7 @@ class FloatingAddresses(FloatingAddressesServicer):
 
     async def _listen(self) -> None:
         while True:
-            with suppress(WatchClosed), self._store.watch("node", "cluster") as changes:
+            with suppress(WatchClosed), self._store.watch("node", "cluster", "service") as changes:
                 while True:
                     self._news.set()
                     await changes.next()
@@ -122,6 +123,8 @@ class FloatingAddresses(FloatingAddressesServicer):
         if cluster is None or not (cluster.spec.floating_addresses or cluster.floating_addresses or known):
             return None
         staying = [node for node in self._store.nodes if _stays(node)]
+        if any(service.spec.routes for service in self._store.services):
+            staying = _with_doors(staying, cluster)
         self._heard = {id: at for id, at in self._heard.items() if now - at < LEASE}
         nodes = {
             node.id: node.description.subnets
@@ -145,6 +148,17 @@ class FloatingAddresses(FloatingAddressesServicer):
                 if one not in stored:
                     _log.info("a floating address has a node", address=one.address, node=one.node_id)
         return plan.wake_at
+
+
+def _with_doors(nodes: list[Node], cluster: Cluster) -> list[Node]:
+    """Those whose front door answers. If none of them can hold an address, others may: for its published ports."""
+    constraints = cluster.spec.front_door_constraints
+    doors = {node.id: node for node in nodes if not node.description.door_trouble and node_fits(constraints, node)}
+    up = [node for node in doors.values() if node.status.state != NodeState.NODE_STATE_DOWN]
+    left = [
+        one for one in cluster.spec.floating_addresses if not any(fits(one, node.description.subnets) for node in up)
+    ]
+    return [node for node in nodes if node.id in doors or any(fits(one, node.description.subnets) for one in left)]
 
 
 def _stays(node: Node) -> bool:

@@ -5,6 +5,7 @@ What people and tools ask of the cluster. Every update names the version it rest
 
 from collections import abc as _abc
 from flota.v1 import objects_pb2 as _objects_pb2
+from flota.v1 import routes_pb2 as _routes_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import store_pb2 as _store_pb2
 from flota.v1 import types_pb2 as _types_pb2
@@ -695,6 +696,105 @@ class ServiceStatus(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ServiceStatus: _TypeAlias = ServiceStatus  # noqa: Y015
+
+@_typing.final
+class ListRoutesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRoutesRequest: _TypeAlias = ListRoutesRequest  # noqa: Y015
+
+@_typing.final
+class ListRoutesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Routes(_message.Message):
+        """The routes of one service, each with its resolution."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SERVICE_ID_FIELD_NUMBER: _builtins.int
+        SERVICE_NAME_FIELD_NUMBER: _builtins.int
+        ROUTES_FIELD_NUMBER: _builtins.int
+        WARNINGS_FIELD_NUMBER: _builtins.int
+        service_id: _builtins.str
+        service_name: _builtins.str
+        @_builtins.property
+        def routes(self) -> _containers.RepeatedCompositeFieldContainer[_routes_pb2.HttpRoute]: ...
+        @_builtins.property
+        def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """What a user should know of its routes and labels, a line each."""
+
+        def __init__(
+            self,
+            *,
+            service_id: _builtins.str = ...,
+            service_name: _builtins.str = ...,
+            routes: _abc.Iterable[_routes_pb2.HttpRoute] | None = ...,
+            warnings: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "warnings", b"warnings"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Certificate(_message.Message):
+        """A certificate that the front door has."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SECRET_FIELD_NUMBER: _builtins.int
+        NAMES_FIELD_NUMBER: _builtins.int
+        EXPIRES_AT_FIELD_NUMBER: _builtins.int
+        secret: _builtins.str
+        """Name of its secret."""
+        @_builtins.property
+        def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        @_builtins.property
+        def expires_at(self) -> _timestamp_pb2.Timestamp: ...
+        def __init__(
+            self,
+            *,
+            secret: _builtins.str = ...,
+            names: _abc.Iterable[_builtins.str] | None = ...,
+            expires_at: _timestamp_pb2.Timestamp | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "names", b"names", "secret", b"secret"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SERVICES_FIELD_NUMBER: _builtins.int
+    CERTIFICATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def services(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListRoutesResponse.Routes]: ...
+    @_builtins.property
+    def certificates(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListRoutesResponse.Certificate]: ...
+    def __init__(
+        self,
+        *,
+        services: _abc.Iterable[Global___ListRoutesResponse.Routes] | None = ...,
+        certificates: _abc.Iterable[Global___ListRoutesResponse.Certificate] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates", "services", b"services"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRoutesResponse: _TypeAlias = ListRoutesResponse  # noqa: Y015
 
 @_typing.final
 class ListServiceStatusesRequest(_message.Message):

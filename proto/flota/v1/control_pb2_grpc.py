@@ -112,6 +112,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.RemoveServiceResponse.FromString,
                 _registered_method=True)
+        self.ListRoutes = channel.unary_unary(
+                '/flota.v1.Control/ListRoutes',
+                request_serializer=flota_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.ListRoutesResponse.FromString,
+                _registered_method=True)
         self.ListServiceStatuses = channel.unary_unary(
                 '/flota.v1.Control/ListServiceStatuses',
                 request_serializer=flota_dot_v1_dot_control__pb2.ListServiceStatusesRequest.SerializeToString,
@@ -360,6 +365,12 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def RemoveService(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListRoutes(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -631,6 +642,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.RemoveService,
                     request_deserializer=flota_dot_v1_dot_control__pb2.RemoveServiceRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.RemoveServiceResponse.SerializeToString,
+            ),
+            'ListRoutes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRoutes,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.ListRoutesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.ListRoutesResponse.SerializeToString,
             ),
             'ListServiceStatuses': grpc.unary_unary_rpc_method_handler(
                     servicer.ListServiceStatuses,
@@ -1193,6 +1209,33 @@ class Control:
             '/flota.v1.Control/RemoveService',
             flota_dot_v1_dot_control__pb2.RemoveServiceRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.RemoveServiceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRoutes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ListRoutes',
+            flota_dot_v1_dot_control__pb2.ListRoutesRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.ListRoutesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -52,6 +52,7 @@ class ControlStub:
     ResolveImage: _grpc.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]
     """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
+    ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
     GetServiceHistory: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]
@@ -108,6 +109,7 @@ class ControlAsyncStub(ControlStub):
     ResolveImage: _aio.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]  # type: ignore[assignment]
     """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
+    ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
     GetServiceHistory: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]  # type: ignore[assignment]
@@ -251,6 +253,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.RemoveServiceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RemoveServiceResponse, _abc.Awaitable[_control_pb2.RemoveServiceResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListRoutes(
+        self,
+        request: _control_pb2.ListRoutesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListRoutesResponse, _abc.Awaitable[_control_pb2.ListRoutesResponse]]: ...
 
     @_abc_1.abstractmethod
     def ListServiceStatuses(

@@ -387,6 +387,7 @@ class NetworkService(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     SLEEP_AFTER_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
+    TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     service_id: _builtins.str
     service_name: _builtins.str
@@ -410,6 +411,10 @@ class NetworkService(_message.Message):
         ready.
         """
 
+    @_builtins.property
+    def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With routes: those of the cluster's spec."""
+
     def __init__(
         self,
         *,
@@ -424,10 +429,11 @@ class NetworkService(_message.Message):
         routes: _abc.Iterable[_routes_pb2.HttpRoute] | None = ...,
         sleep_after: _duration_pb2.Duration | None = ...,
         balance: _types_pb2.Balance.ValueType = ...,
+        trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sleep_after", b"sleep_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "balance", b"balance", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "balance", b"balance", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,7 @@
 | 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm |
 | 4 | deadlines of updates; updates that a user paused; tasks on standby |
 | 4 | stacks, their revisions and runs |
+| 4 | routers of labels, single sign-on and further options of routes; trusted proxies |
 """
 
 LEVEL = 4

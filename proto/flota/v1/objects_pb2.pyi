@@ -122,6 +122,26 @@ class NodeDescription(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class DoorFaultsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HOSTNAME_FIELD_NUMBER: _builtins.int
     PLATFORM_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
@@ -136,6 +156,7 @@ class NodeDescription(_message.Message):
     DOOR_TROUBLE_FIELD_NUMBER: _builtins.int
     SUBNETS_FIELD_NUMBER: _builtins.int
     SILENT_PORTS_FIELD_NUMBER: _builtins.int
+    DOOR_FAULTS_FIELD_NUMBER: _builtins.int
     NETWORK_DEVICES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
@@ -175,6 +196,10 @@ class NodeDescription(_message.Message):
         """Tasks of the node that have run for a while → a port to which a route leads, and at which their program does not listen."""
 
     @_builtins.property
+    def door_faults(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """What its front door leaves out because HAProxy refuses it → why. Keys: "SERVICE_ID ROUTE", "certificate SECRET_ID"."""
+
+    @_builtins.property
     def network_devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of its network devices, lo among them; without those of single containers (network_devices.py). None = an older
         worker, which does not tell.
@@ -197,11 +222,12 @@ class NodeDescription(_message.Message):
         door_trouble: _builtins.str = ...,
         subnets: _abc.Iterable[_builtins.str] | None = ...,
         silent_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        door_faults: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         network_devices: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/routes.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\"\x92\x05\n\tHttpRoute\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0c\n\x04port\x18\x03 \x01(\r\x12.\n\x08protocol\x18\x04 \x01(\x0e\x32\x1c.flota.v1.HttpRoute.Protocol\x12\x12\n\nstrip_path\x18\x05 \x01(\x08\x12\r\n\x05plain\x18\x06 \x01(\x08\x12\r\n\x05users\x18\x07 \x03(\t\x12\x15\n\rsticky_cookie\x18\x08 \x01(\t\x12@\n\x0frequest_headers\x18\t \x03(\x0b\x32\'.flota.v1.HttpRoute.RequestHeadersEntry\x12\x42\n\x10response_headers\x18\n \x03(\x0b\x32(.flota.v1.HttpRoute.ResponseHeadersEntry\x12\x0f\n\x07\x61llowed\x18\x0b \x03(\t\x12\x16\n\x0emax_body_bytes\x18\x0c \x01(\x04\x12\x14\n\x0cmax_requests\x18\r \x01(\r\x12\x12\n\naccess_log\x18\x0e \x01(\x08\x12\x14\n\x0cusers_secret\x18\x0f \x01(\t\x12\x12\n\nerror_page\x18\x10 \x01(\t\x12\x13\n\x0bmaintenance\x18\x11 \x01(\x08\x12*\n\x07timeout\x18\x12 \x01(\x0b\x32\x19.google.protobuf.Duration\x1a\x35\n\x13RequestHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x36\n\x14ResponseHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"/\n\x08Protocol\x12\x11\n\rPROTOCOL_HTTP\x10\x00\x12\x10\n\x0cPROTOCOL_H2C\x10\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/routes.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\"\xaa\x07\n\tHttpRoute\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0c\n\x04port\x18\x03 \x01(\r\x12.\n\x08protocol\x18\x04 \x01(\x0e\x32\x1c.flota.v1.HttpRoute.Protocol\x12\x12\n\nstrip_path\x18\x05 \x01(\x08\x12\r\n\x05plain\x18\x06 \x01(\x08\x12\r\n\x05users\x18\x07 \x03(\t\x12\x15\n\rsticky_cookie\x18\x08 \x01(\t\x12@\n\x0frequest_headers\x18\t \x03(\x0b\x32\'.flota.v1.HttpRoute.RequestHeadersEntry\x12\x42\n\x10response_headers\x18\n \x03(\x0b\x32(.flota.v1.HttpRoute.ResponseHeadersEntry\x12\x0f\n\x07\x61llowed\x18\x0b \x03(\t\x12\x16\n\x0emax_body_bytes\x18\x0c \x01(\x04\x12\x14\n\x0cmax_requests\x18\r \x01(\r\x12\x12\n\naccess_log\x18\x0e \x01(\x08\x12\x14\n\x0cusers_secret\x18\x0f \x01(\t\x12\x12\n\nerror_page\x18\x10 \x01(\t\x12\x13\n\x0bmaintenance\x18\x11 \x01(\x08\x12*\n\x07timeout\x18\x12 \x01(\x0b\x32\x19.google.protobuf.Duration\x12 \n\x06router\x18\x13 \x01(\x0b\x32\x10.flota.v1.Router\x12\x0c\n\x04\x61uth\x18\x14 \x01(\t\x12\x14\n\x0c\x61uth_headers\x18\x15 \x03(\t\x12\x0f\n\x07sign_in\x18\x16 \x01(\t\x12\x11\n\tauth_only\x18\x17 \x01(\x08\x12\x10\n\x08redirect\x18\x18 \x01(\t\x12\x0f\n\x07rewrite\x18\x19 \x01(\t\x12\r\n\x05\x62urst\x18\x1a \x01(\r\x12\x10\n\x08\x63ompress\x18\x1b \x01(\x08\x12(\n\nresolution\x18\x1c \x01(\x0b\x32\x14.flota.v1.Resolution\x1a\x35\n\x13RequestHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x36\n\x14ResponseHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"o\n\x08Protocol\x12\x11\n\rPROTOCOL_HTTP\x10\x00\x12\x10\n\x0cPROTOCOL_H2C\x10\x01\x12\x12\n\x0ePROTOCOL_HTTPS\x10\x02\x12\x10\n\x0cPROTOCOL_TCP\x10\x03\x12\x18\n\x14PROTOCOL_PASSTHROUGH\x10\x04\"\xb3\x01\n\x06Router\x12\x0c\n\x04name\x18\x01 \x01(\t\x12,\n\nconditions\x18\x02 \x03(\x0b\x32\x18.flota.v1.RouteCondition\x12\x10\n\x08priority\x18\x03 \x01(\x03\x12\x14\n\x0c\x65ntry_points\x18\x04 \x03(\t\x12\x0b\n\x03tls\x18\x05 \x01(\x08\x12\x13\n\x0btls_options\x18\x06 \x01(\t\x12\x13\n\x0bmiddlewares\x18\x07 \x03(\t\x12\x0e\n\x06\x63losed\x18\x08 \x01(\t\"\xc2\x02\n\x0eRouteCondition\x12+\n\x04kind\x18\x01 \x01(\x0e\x32\x1d.flota.v1.RouteCondition.Kind\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05value\x18\x03 \x01(\t\x12\x0f\n\x07negated\x18\x04 \x01(\x08\"\xd4\x01\n\x04Kind\x12\r\n\tKIND_HOST\x10\x00\x12\x13\n\x0fKIND_HOST_REGEX\x10\x01\x12\r\n\tKIND_PATH\x10\x02\x12\x14\n\x10KIND_PATH_PREFIX\x10\x03\x12\x13\n\x0fKIND_PATH_REGEX\x10\x04\x12\x0f\n\x0bKIND_METHOD\x10\x05\x12\x0f\n\x0bKIND_HEADER\x10\x06\x12\x15\n\x11KIND_HEADER_REGEX\x10\x07\x12\x0e\n\nKIND_QUERY\x10\x08\x12\x14\n\x10KIND_QUERY_REGEX\x10\t\x12\x0f\n\x0bKIND_CLIENT\x10\n\"l\n\nResolution\x12\x0e\n\x06\x63losed\x18\x01 \x01(\t\x12\x0c\n\x04http\x18\x02 \x01(\x08\x12\r\n\x05https\x18\x03 \x01(\x08\x12\"\n\x05steps\x18\x04 \x03(\x0b\x32\x13.flota.v1.RouteStep\x12\r\n\x05notes\x18\x05 \x03(\t\"\xc8\x0c\n\tRouteStep\x12\x0c\n\x04name\x18\x01 \x01(\t\x12*\n\x05\x61llow\x18\x02 \x01(\x0b\x32\x19.flota.v1.RouteStep.TextsH\x00\x12\x30\n\x08password\x18\x03 \x01(\x0b\x32\x1c.flota.v1.RouteStep.PasswordH\x00\x12(\n\x04\x61uth\x18\x04 \x01(\x0b\x32\x18.flota.v1.RouteStep.AuthH\x00\x12(\n\x04rate\x18\x05 \x01(\x0b\x32\x18.flota.v1.RouteStep.RateH\x00\x12\x18\n\x0emax_body_bytes\x18\x06 \x01(\x04H\x00\x12\x17\n\rmax_in_flight\x18\x07 \x01(\rH\x00\x12*\n\x05hosts\x18\x08 \x01(\x0b\x32\x19.flota.v1.RouteStep.TextsH\x00\x12\x12\n\x08to_https\x18\t \x01(\x08H\x00\x12/\n\x08redirect\x18\n \x01(\x0b\x32\x1b.flota.v1.RouteStep.ReplaceH\x00\x12.\n\x07rewrite\x18\x0b \x01(\x0b\x32\x1b.flota.v1.RouteStep.ReplaceH\x00\x12*\n\x05strip\x18\x0c \x01(\x0b\x32\x19.flota.v1.RouteStep.TextsH\x00\x12.\n\x07headers\x18\r \x01(\x0b\x32\x1b.flota.v1.RouteStep.HeadersH\x00\x12(\n\x04\x63ors\x18\x0e \x01(\x0b\x32\x18.flota.v1.RouteStep.CorsH\x00\x12\x12\n\x08\x63ompress\x18\x0f \x01(\x08H\x00\x12\x14\n\nmodern_tls\x18\x10 \x01(\x08H\x00\x1aj\n\x08Password\x12\r\n\x05users\x18\x01 \x03(\t\x12\x14\n\x0cusers_secret\x18\x02 \x01(\t\x12\r\n\x05realm\x18\x03 \x01(\t\x12\x15\n\rremove_header\x18\x04 \x01(\x08\x12\x13\n\x0buser_header\x18\x05 \x01(\t\x1a\xcf\x01\n\x04\x41uth\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x12\n\nservice_id\x18\x02 \x01(\t\x12\x0c\n\x04port\x18\x03 \x01(\r\x12.\n\x08protocol\x18\x04 \x01(\x0e\x32\x1c.flota.v1.HttpRoute.Protocol\x12\x18\n\x10response_headers\x18\x05 \x03(\t\x12\x17\n\x0frequest_headers\x18\x06 \x03(\t\x12\x0f\n\x07\x63ookies\x18\x07 \x03(\t\x12\x0f\n\x07sign_in\x18\x08 \x01(\t\x12\x13\n\x0bkeep_method\x18\t \x01(\x08\x1a\x17\n\x05Texts\x12\x0e\n\x06values\x18\x01 \x03(\t\x1a\x39\n\x04Rate\x12\x12\n\nper_second\x18\x01 \x01(\x01\x12\r\n\x05\x62urst\x18\x02 \x01(\r\x12\x0e\n\x06header\x18\x03 \x01(\t\x1aY\n\x07Replace\x12\x0f\n\x07pattern\x18\x01 \x01(\t\x12\x13\n\x0breplacement\x18\x02 \x01(\t\x12\x11\n\tpermanent\x18\x03 \x01(\x08\x12\x15\n\rformer_header\x18\x04 \x01(\t\x1a\xe3\x02\n\x07Headers\x12\x39\n\x07request\x18\x01 \x03(\x0b\x32(.flota.v1.RouteStep.Headers.RequestEntry\x12;\n\x08response\x18\x02 \x03(\x0b\x32).flota.v1.RouteStep.Headers.ResponseEntry\x12H\n\x0fsecure_response\x18\x03 \x03(\x0b\x32/.flota.v1.RouteStep.Headers.SecureResponseEntry\x1a.\n\x0cRequestEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a/\n\rResponseEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x35\n\x13SecureResponseEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x9b\x01\n\x04\x43ors\x12\x0f\n\x07origins\x18\x01 \x03(\t\x12I\n\x11preflight_headers\x18\x02 \x03(\x0b\x32..flota.v1.RouteStep.Cors.PreflightHeadersEntry\x1a\x37\n\x15PreflightHeadersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x06\n\x04kindb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,12 +36,52 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HTTPROUTE_REQUESTHEADERSENTRY']._serialized_options = b'8\001'
   _globals['_HTTPROUTE_RESPONSEHEADERSENTRY']._loaded_options = None
   _globals['_HTTPROUTE_RESPONSEHEADERSENTRY']._serialized_options = b'8\001'
+  _globals['_ROUTESTEP_HEADERS_REQUESTENTRY']._loaded_options = None
+  _globals['_ROUTESTEP_HEADERS_REQUESTENTRY']._serialized_options = b'8\001'
+  _globals['_ROUTESTEP_HEADERS_RESPONSEENTRY']._loaded_options = None
+  _globals['_ROUTESTEP_HEADERS_RESPONSEENTRY']._serialized_options = b'8\001'
+  _globals['_ROUTESTEP_HEADERS_SECURERESPONSEENTRY']._loaded_options = None
+  _globals['_ROUTESTEP_HEADERS_SECURERESPONSEENTRY']._serialized_options = b'8\001'
+  _globals['_ROUTESTEP_CORS_PREFLIGHTHEADERSENTRY']._loaded_options = None
+  _globals['_ROUTESTEP_CORS_PREFLIGHTHEADERSENTRY']._serialized_options = b'8\001'
   _globals['_HTTPROUTE']._serialized_start=68
-  _globals['_HTTPROUTE']._serialized_end=726
-  _globals['_HTTPROUTE_REQUESTHEADERSENTRY']._serialized_start=568
-  _globals['_HTTPROUTE_REQUESTHEADERSENTRY']._serialized_end=621
-  _globals['_HTTPROUTE_RESPONSEHEADERSENTRY']._serialized_start=623
-  _globals['_HTTPROUTE_RESPONSEHEADERSENTRY']._serialized_end=677
-  _globals['_HTTPROUTE_PROTOCOL']._serialized_start=679
-  _globals['_HTTPROUTE_PROTOCOL']._serialized_end=726
+  _globals['_HTTPROUTE']._serialized_end=1006
+  _globals['_HTTPROUTE_REQUESTHEADERSENTRY']._serialized_start=784
+  _globals['_HTTPROUTE_REQUESTHEADERSENTRY']._serialized_end=837
+  _globals['_HTTPROUTE_RESPONSEHEADERSENTRY']._serialized_start=839
+  _globals['_HTTPROUTE_RESPONSEHEADERSENTRY']._serialized_end=893
+  _globals['_HTTPROUTE_PROTOCOL']._serialized_start=895
+  _globals['_HTTPROUTE_PROTOCOL']._serialized_end=1006
+  _globals['_ROUTER']._serialized_start=1009
+  _globals['_ROUTER']._serialized_end=1188
+  _globals['_ROUTECONDITION']._serialized_start=1191
+  _globals['_ROUTECONDITION']._serialized_end=1513
+  _globals['_ROUTECONDITION_KIND']._serialized_start=1301
+  _globals['_ROUTECONDITION_KIND']._serialized_end=1513
+  _globals['_RESOLUTION']._serialized_start=1515
+  _globals['_RESOLUTION']._serialized_end=1623
+  _globals['_ROUTESTEP']._serialized_start=1626
+  _globals['_ROUTESTEP']._serialized_end=3234
+  _globals['_ROUTESTEP_PASSWORD']._serialized_start=2219
+  _globals['_ROUTESTEP_PASSWORD']._serialized_end=2325
+  _globals['_ROUTESTEP_AUTH']._serialized_start=2328
+  _globals['_ROUTESTEP_AUTH']._serialized_end=2535
+  _globals['_ROUTESTEP_TEXTS']._serialized_start=2537
+  _globals['_ROUTESTEP_TEXTS']._serialized_end=2560
+  _globals['_ROUTESTEP_RATE']._serialized_start=2562
+  _globals['_ROUTESTEP_RATE']._serialized_end=2619
+  _globals['_ROUTESTEP_REPLACE']._serialized_start=2621
+  _globals['_ROUTESTEP_REPLACE']._serialized_end=2710
+  _globals['_ROUTESTEP_HEADERS']._serialized_start=2713
+  _globals['_ROUTESTEP_HEADERS']._serialized_end=3068
+  _globals['_ROUTESTEP_HEADERS_REQUESTENTRY']._serialized_start=2918
+  _globals['_ROUTESTEP_HEADERS_REQUESTENTRY']._serialized_end=2964
+  _globals['_ROUTESTEP_HEADERS_RESPONSEENTRY']._serialized_start=2966
+  _globals['_ROUTESTEP_HEADERS_RESPONSEENTRY']._serialized_end=3013
+  _globals['_ROUTESTEP_HEADERS_SECURERESPONSEENTRY']._serialized_start=3015
+  _globals['_ROUTESTEP_HEADERS_SECURERESPONSEENTRY']._serialized_end=3068
+  _globals['_ROUTESTEP_CORS']._serialized_start=3071
+  _globals['_ROUTESTEP_CORS']._serialized_end=3226
+  _globals['_ROUTESTEP_CORS_PREFLIGHTHEADERSENTRY']._serialized_start=3171
+  _globals['_ROUTESTEP_CORS_PREFLIGHTHEADERSENTRY']._serialized_end=3226
 # @@protoc_insertion_point(module_scope)

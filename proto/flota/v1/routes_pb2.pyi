@@ -38,12 +38,24 @@ class HttpRoute(_message.Message):
         """HTTP/1.1, with websockets."""
         PROTOCOL_H2C: HttpRoute._Protocol.ValueType  # 1
         """HTTP/2 without TLS, as gRPC servers speak it."""
+        PROTOCOL_HTTPS: HttpRoute._Protocol.ValueType  # 2
+        """HTTP/1.1 over TLS; the container's certificate is not verified."""
+        PROTOCOL_TCP: HttpRoute._Protocol.ValueType  # 3
+        """Any protocol, chosen by the TLS server name (SNI) on port 443. The front door ends TLS."""
+        PROTOCOL_PASSTHROUGH: HttpRoute._Protocol.ValueType  # 4
+        """The same, but the container ends TLS."""
 
     class Protocol(_Protocol, metaclass=_ProtocolEnumTypeWrapper): ...
     PROTOCOL_HTTP: HttpRoute.Protocol.ValueType  # 0
     """HTTP/1.1, with websockets."""
     PROTOCOL_H2C: HttpRoute.Protocol.ValueType  # 1
     """HTTP/2 without TLS, as gRPC servers speak it."""
+    PROTOCOL_HTTPS: HttpRoute.Protocol.ValueType  # 2
+    """HTTP/1.1 over TLS; the container's certificate is not verified."""
+    PROTOCOL_TCP: HttpRoute.Protocol.ValueType  # 3
+    """Any protocol, chosen by the TLS server name (SNI) on port 443. The front door ends TLS."""
+    PROTOCOL_PASSTHROUGH: HttpRoute.Protocol.ValueType  # 4
+    """The same, but the container ends TLS."""
 
     @_typing.final
     class RequestHeadersEntry(_message.Message):
@@ -103,6 +115,16 @@ class HttpRoute(_message.Message):
     ERROR_PAGE_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
+    ROUTER_FIELD_NUMBER: _builtins.int
+    AUTH_FIELD_NUMBER: _builtins.int
+    AUTH_HEADERS_FIELD_NUMBER: _builtins.int
+    SIGN_IN_FIELD_NUMBER: _builtins.int
+    AUTH_ONLY_FIELD_NUMBER: _builtins.int
+    REDIRECT_FIELD_NUMBER: _builtins.int
+    REWRITE_FIELD_NUMBER: _builtins.int
+    BURST_FIELD_NUMBER: _builtins.int
+    COMPRESS_FIELD_NUMBER: _builtins.int
+    RESOLUTION_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """shop.example.com, *.example.com, or empty: any."""
     path: _builtins.str
@@ -130,6 +152,20 @@ class HttpRoute(_message.Message):
     """
     maintenance: _builtins.bool
     """No request reaches the program: the answer is 503 with that page."""
+    auth: _builtins.str
+    """URL of a service of the swarm that is asked about each request (single sign-on)."""
+    sign_in: _builtins.str
+    """Where a visitor is sent when that service answers 401."""
+    auth_only: _builtins.bool
+    """The route takes no request: it only lets the front door reach the service for other routes' `auth`."""
+    redirect: _builtins.str
+    """HOST[/PATH] or URL to which requests are redirected, with the rest of their path and their query."""
+    rewrite: _builtins.str
+    """The program sees this in the place of `path`."""
+    burst: _builtins.int
+    """With `max_requests`: how many requests a client may send at once."""
+    compress: _builtins.bool
+    """Text is compressed for clients that accept it."""
     @_builtins.property
     def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Permitted users: lines of an htpasswd file, NAME:HASH. Empty = everybody."""
@@ -147,6 +183,21 @@ class HttpRoute(_message.Message):
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """How long the program may say nothing before the visitor is told so (504); unset = 5 minutes."""
+
+    @_builtins.property
+    def router(self) -> Global___Router:
+        """The fields from here on need feature level 4.
+
+        Set if the route comes from Traefik's labels. It then decides which requests match; `path` only names the route.
+        """
+
+    @_builtins.property
+    def auth_headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Headers of its answer that the program gets; empty = those of Authelia, Authentik and oauth2-proxy."""
+
+    @_builtins.property
+    def resolution(self) -> Global___Resolution:
+        """Derived by managers from the cluster's state (flota.specs.routing); never in a spec."""
 
     def __init__(
         self,
@@ -169,11 +220,571 @@ class HttpRoute(_message.Message):
         error_page: _builtins.str = ...,
         maintenance: _builtins.bool = ...,
         timeout: _duration_pb2.Duration | None = ...,
+        router: Global___Router | None = ...,
+        auth: _builtins.str = ...,
+        auth_headers: _abc.Iterable[_builtins.str] | None = ...,
+        sign_in: _builtins.str = ...,
+        auth_only: _builtins.bool = ...,
+        redirect: _builtins.str = ...,
+        rewrite: _builtins.str = ...,
+        burst: _builtins.int = ...,
+        compress: _builtins.bool = ...,
+        resolution: Global___Resolution | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["resolution", b"resolution", "router", b"router", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "allowed", b"allowed", "error_page", b"error_page", "host", b"host", "maintenance", b"maintenance", "max_body_bytes", b"max_body_bytes", "max_requests", b"max_requests", "path", b"path", "plain", b"plain", "port", b"port", "protocol", b"protocol", "request_headers", b"request_headers", "response_headers", b"response_headers", "sticky_cookie", b"sticky_cookie", "strip_path", b"strip_path", "timeout", b"timeout", "users", b"users", "users_secret", b"users_secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_log", b"access_log", "allowed", b"allowed", "auth", b"auth", "auth_headers", b"auth_headers", "auth_only", b"auth_only", "burst", b"burst", "compress", b"compress", "error_page", b"error_page", "host", b"host", "maintenance", b"maintenance", "max_body_bytes", b"max_body_bytes", "max_requests", b"max_requests", "path", b"path", "plain", b"plain", "port", b"port", "protocol", b"protocol", "redirect", b"redirect", "request_headers", b"request_headers", "resolution", b"resolution", "response_headers", b"response_headers", "rewrite", b"rewrite", "router", b"router", "sign_in", b"sign_in", "sticky_cookie", b"sticky_cookie", "strip_path", b"strip_path", "timeout", b"timeout", "users", b"users", "users_secret", b"users_secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HttpRoute: _TypeAlias = HttpRoute  # noqa: Y015
+
+@_typing.final
+class Router(_message.Message):
+    """Router is one alternative of a Traefik router's rule. Among routers the highest priority wins."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    ENTRY_POINTS_FIELD_NUMBER: _builtins.int
+    TLS_FIELD_NUMBER: _builtins.int
+    TLS_OPTIONS_FIELD_NUMBER: _builtins.int
+    MIDDLEWARES_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    priority: _builtins.int
+    tls: _builtins.bool
+    tls_options: _builtins.str
+    """Name of TLS options in a config of middlewares."""
+    closed: _builtins.str
+    """Why the labels cannot be honoured; its requests then get 403."""
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteCondition]:
+        """All must hold, beside the route's host."""
+
+    @_builtins.property
+    def entry_points(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in the labels; empty = all."""
+
+    @_builtins.property
+    def middlewares(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """NAME or NAME@PROVIDER, in order."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        conditions: _abc.Iterable[Global___RouteCondition] | None = ...,
+        priority: _builtins.int = ...,
+        entry_points: _abc.Iterable[_builtins.str] | None = ...,
+        tls: _builtins.bool = ...,
+        tls_options: _builtins.str = ...,
+        middlewares: _abc.Iterable[_builtins.str] | None = ...,
+        closed: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "conditions", b"conditions", "entry_points", b"entry_points", "middlewares", b"middlewares", "name", b"name", "priority", b"priority", "tls", b"tls", "tls_options", b"tls_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Router: _TypeAlias = Router  # noqa: Y015
+
+@_typing.final
+class RouteCondition(_message.Message):
+    """RouteCondition is a test of a request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[RouteCondition._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_HOST: RouteCondition._Kind.ValueType  # 0
+        KIND_HOST_REGEX: RouteCondition._Kind.ValueType  # 1
+        KIND_PATH: RouteCondition._Kind.ValueType  # 2
+        KIND_PATH_PREFIX: RouteCondition._Kind.ValueType  # 3
+        """Any text that the path begins with: /admin matches /admin.php."""
+        KIND_PATH_REGEX: RouteCondition._Kind.ValueType  # 4
+        KIND_METHOD: RouteCondition._Kind.ValueType  # 5
+        KIND_HEADER: RouteCondition._Kind.ValueType  # 6
+        KIND_HEADER_REGEX: RouteCondition._Kind.ValueType  # 7
+        KIND_QUERY: RouteCondition._Kind.ValueType  # 8
+        KIND_QUERY_REGEX: RouteCondition._Kind.ValueType  # 9
+        KIND_CLIENT: RouteCondition._Kind.ValueType  # 10
+        """An address or a network."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_HOST: RouteCondition.Kind.ValueType  # 0
+    KIND_HOST_REGEX: RouteCondition.Kind.ValueType  # 1
+    KIND_PATH: RouteCondition.Kind.ValueType  # 2
+    KIND_PATH_PREFIX: RouteCondition.Kind.ValueType  # 3
+    """Any text that the path begins with: /admin matches /admin.php."""
+    KIND_PATH_REGEX: RouteCondition.Kind.ValueType  # 4
+    KIND_METHOD: RouteCondition.Kind.ValueType  # 5
+    KIND_HEADER: RouteCondition.Kind.ValueType  # 6
+    KIND_HEADER_REGEX: RouteCondition.Kind.ValueType  # 7
+    KIND_QUERY: RouteCondition.Kind.ValueType  # 8
+    KIND_QUERY_REGEX: RouteCondition.Kind.ValueType  # 9
+    KIND_CLIENT: RouteCondition.Kind.ValueType  # 10
+    """An address or a network."""
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    NEGATED_FIELD_NUMBER: _builtins.int
+    kind: Global___RouteCondition.Kind.ValueType
+    name: _builtins.str
+    """Of the header or query parameter."""
+    value: _builtins.str
+    negated: _builtins.bool
+    def __init__(
+        self,
+        *,
+        kind: Global___RouteCondition.Kind.ValueType = ...,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+        negated: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "name", b"name", "negated", b"negated", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouteCondition: _TypeAlias = RouteCondition  # noqa: Y015
+
+@_typing.final
+class Resolution(_message.Message):
+    """Resolution is what a route means in its cluster: its middlewares and the services that it names are looked up."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLOSED_FIELD_NUMBER: _builtins.int
+    HTTP_FIELD_NUMBER: _builtins.int
+    HTTPS_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    closed: _builtins.str
+    """Why its requests get 403; empty = it is open."""
+    http: _builtins.bool
+    """On which ports it matches."""
+    https: _builtins.bool
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteStep]:
+        """What happens to a request, in order."""
+
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What is ignored, for users."""
+
+    def __init__(
+        self,
+        *,
+        closed: _builtins.str = ...,
+        http: _builtins.bool = ...,
+        https: _builtins.bool = ...,
+        steps: _abc.Iterable[Global___RouteStep] | None = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "http", b"http", "https", b"https", "notes", b"notes", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Resolution: _TypeAlias = Resolution  # noqa: Y015
+
+@_typing.final
+class RouteStep(_message.Message):
+    """RouteStep checks, changes or answers a request."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Password(_message.Message):
+        """Basic authentication."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        USERS_FIELD_NUMBER: _builtins.int
+        USERS_SECRET_FIELD_NUMBER: _builtins.int
+        REALM_FIELD_NUMBER: _builtins.int
+        REMOVE_HEADER_FIELD_NUMBER: _builtins.int
+        USER_HEADER_FIELD_NUMBER: _builtins.int
+        users_secret: _builtins.str
+        """A secret with more of them."""
+        realm: _builtins.str
+        remove_header: _builtins.bool
+        user_header: _builtins.str
+        """A header in which the program gets the user's name."""
+        @_builtins.property
+        def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """NAME:HASH."""
+
+        def __init__(
+            self,
+            *,
+            users: _abc.Iterable[_builtins.str] | None = ...,
+            users_secret: _builtins.str = ...,
+            realm: _builtins.str = ...,
+            remove_header: _builtins.bool = ...,
+            user_header: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["realm", b"realm", "remove_header", b"remove_header", "user_header", b"user_header", "users", b"users", "users_secret", b"users_secret"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Auth(_message.Message):
+        """Another service decides: 2xx admits the request, any other answer goes to the visitor."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        URL_FIELD_NUMBER: _builtins.int
+        SERVICE_ID_FIELD_NUMBER: _builtins.int
+        PORT_FIELD_NUMBER: _builtins.int
+        PROTOCOL_FIELD_NUMBER: _builtins.int
+        RESPONSE_HEADERS_FIELD_NUMBER: _builtins.int
+        REQUEST_HEADERS_FIELD_NUMBER: _builtins.int
+        COOKIES_FIELD_NUMBER: _builtins.int
+        SIGN_IN_FIELD_NUMBER: _builtins.int
+        KEEP_METHOD_FIELD_NUMBER: _builtins.int
+        url: _builtins.str
+        service_id: _builtins.str
+        """Where the URL leads."""
+        port: _builtins.int
+        protocol: Global___HttpRoute.Protocol.ValueType
+        sign_in: _builtins.str
+        keep_method: _builtins.bool
+        @_builtins.property
+        def response_headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Headers of its answer that replace those of the request; a name that ends in * is a prefix."""
+
+        @_builtins.property
+        def request_headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Headers that it gets; empty = all."""
+
+        @_builtins.property
+        def cookies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Cookies of its answer that the visitor gets with the program's answer."""
+
+        def __init__(
+            self,
+            *,
+            url: _builtins.str = ...,
+            service_id: _builtins.str = ...,
+            port: _builtins.int = ...,
+            protocol: Global___HttpRoute.Protocol.ValueType = ...,
+            response_headers: _abc.Iterable[_builtins.str] | None = ...,
+            request_headers: _abc.Iterable[_builtins.str] | None = ...,
+            cookies: _abc.Iterable[_builtins.str] | None = ...,
+            sign_in: _builtins.str = ...,
+            keep_method: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["cookies", b"cookies", "keep_method", b"keep_method", "port", b"port", "protocol", b"protocol", "request_headers", b"request_headers", "response_headers", b"response_headers", "service_id", b"service_id", "sign_in", b"sign_in", "url", b"url"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Texts(_message.Message):
+        """A list of texts."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        VALUES_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            values: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Rate(_message.Message):
+        """A token bucket for each client."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PER_SECOND_FIELD_NUMBER: _builtins.int
+        BURST_FIELD_NUMBER: _builtins.int
+        HEADER_FIELD_NUMBER: _builtins.int
+        per_second: _builtins.float
+        burst: _builtins.int
+        header: _builtins.str
+        """Clients are told apart by this header instead of their addresses."""
+        def __init__(
+            self,
+            *,
+            per_second: _builtins.float = ...,
+            burst: _builtins.int = ...,
+            header: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["burst", b"burst", "header", b"header", "per_second", b"per_second"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Replace(_message.Message):
+        """The first match of a regular expression (RE2) is replaced; $1 and ${name} are its groups."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PATTERN_FIELD_NUMBER: _builtins.int
+        REPLACEMENT_FIELD_NUMBER: _builtins.int
+        PERMANENT_FIELD_NUMBER: _builtins.int
+        FORMER_HEADER_FIELD_NUMBER: _builtins.int
+        pattern: _builtins.str
+        replacement: _builtins.str
+        permanent: _builtins.bool
+        """Of a redirect."""
+        former_header: _builtins.str
+        """Of a rewrite: a header that gets the former path."""
+        def __init__(
+            self,
+            *,
+            pattern: _builtins.str = ...,
+            replacement: _builtins.str = ...,
+            permanent: _builtins.bool = ...,
+            former_header: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["former_header", b"former_header", "pattern", b"pattern", "permanent", b"permanent", "replacement", b"replacement"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Headers(_message.Message):
+        """Headers to set; an empty value removes one."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        @_typing.final
+        class RequestEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        @_typing.final
+        class ResponseEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        @_typing.final
+        class SecureResponseEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        REQUEST_FIELD_NUMBER: _builtins.int
+        RESPONSE_FIELD_NUMBER: _builtins.int
+        SECURE_RESPONSE_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def request(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        @_builtins.property
+        def response(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        @_builtins.property
+        def secure_response(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+            """Only in answers over HTTPS."""
+
+        def __init__(
+            self,
+            *,
+            request: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            response: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            secure_response: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["request", b"request", "response", b"response", "secure_response", b"secure_response"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Cors(_message.Message):
+        """Cross-origin requests: the front door answers preflights."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        @_typing.final
+        class PreflightHeadersEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.str
+            value: _builtins.str
+            def __init__(
+                self,
+                *,
+                key: _builtins.str = ...,
+                value: _builtins.str = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+        ORIGINS_FIELD_NUMBER: _builtins.int
+        PREFLIGHT_HEADERS_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        @_builtins.property
+        def preflight_headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            origins: _abc.Iterable[_builtins.str] | None = ...,
+            preflight_headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["origins", b"origins", "preflight_headers", b"preflight_headers"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ALLOW_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    AUTH_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    MAX_BODY_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    HOSTS_FIELD_NUMBER: _builtins.int
+    TO_HTTPS_FIELD_NUMBER: _builtins.int
+    REDIRECT_FIELD_NUMBER: _builtins.int
+    REWRITE_FIELD_NUMBER: _builtins.int
+    STRIP_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    CORS_FIELD_NUMBER: _builtins.int
+    COMPRESS_FIELD_NUMBER: _builtins.int
+    MODERN_TLS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The middleware's name, if it is one."""
+    max_body_bytes: _builtins.int
+    max_in_flight: _builtins.int
+    to_https: _builtins.bool
+    """Requests over HTTP are redirected to HTTPS; true = permanently."""
+    compress: _builtins.bool
+    modern_tls: _builtins.bool
+    """Only TLS 1.3."""
+    @_builtins.property
+    def allow(self) -> Global___RouteStep.Texts:
+        """Networks of permitted clients."""
+
+    @_builtins.property
+    def password(self) -> Global___RouteStep.Password: ...
+    @_builtins.property
+    def auth(self) -> Global___RouteStep.Auth: ...
+    @_builtins.property
+    def rate(self) -> Global___RouteStep.Rate: ...
+    @_builtins.property
+    def hosts(self) -> Global___RouteStep.Texts:
+        """Permitted values of the header Host."""
+
+    @_builtins.property
+    def redirect(self) -> Global___RouteStep.Replace:
+        """Of the whole URL."""
+
+    @_builtins.property
+    def rewrite(self) -> Global___RouteStep.Replace:
+        """Of the path."""
+
+    @_builtins.property
+    def strip(self) -> Global___RouteStep.Texts:
+        """Regular expressions: the first that the path begins with is removed from it."""
+
+    @_builtins.property
+    def headers(self) -> Global___RouteStep.Headers: ...
+    @_builtins.property
+    def cors(self) -> Global___RouteStep.Cors: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        allow: Global___RouteStep.Texts | None = ...,
+        password: Global___RouteStep.Password | None = ...,
+        auth: Global___RouteStep.Auth | None = ...,
+        rate: Global___RouteStep.Rate | None = ...,
+        max_body_bytes: _builtins.int = ...,
+        max_in_flight: _builtins.int = ...,
+        hosts: Global___RouteStep.Texts | None = ...,
+        to_https: _builtins.bool = ...,
+        redirect: Global___RouteStep.Replace | None = ...,
+        rewrite: Global___RouteStep.Replace | None = ...,
+        strip: Global___RouteStep.Texts | None = ...,
+        headers: Global___RouteStep.Headers | None = ...,
+        cors: Global___RouteStep.Cors | None = ...,
+        compress: _builtins.bool = ...,
+        modern_tls: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "auth", b"auth", "compress", b"compress", "cors", b"cors", "headers", b"headers", "hosts", b"hosts", "kind", b"kind", "max_body_bytes", b"max_body_bytes", "max_in_flight", b"max_in_flight", "modern_tls", b"modern_tls", "password", b"password", "rate", b"rate", "redirect", b"redirect", "rewrite", b"rewrite", "strip", b"strip", "to_https", b"to_https"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "auth", b"auth", "compress", b"compress", "cors", b"cors", "headers", b"headers", "hosts", b"hosts", "kind", b"kind", "max_body_bytes", b"max_body_bytes", "max_in_flight", b"max_in_flight", "modern_tls", b"modern_tls", "name", b"name", "password", b"password", "rate", b"rate", "redirect", b"redirect", "rewrite", b"rewrite", "strip", b"strip", "to_https", b"to_https"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["allow", "password", "auth", "rate", "max_body_bytes", "max_in_flight", "hosts", "to_https", "redirect", "rewrite", "strip", "headers", "cors", "compress", "modern_tls"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
+
+Global___RouteStep: _TypeAlias = RouteStep  # noqa: Y015

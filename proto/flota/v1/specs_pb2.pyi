@@ -834,6 +834,7 @@ class ClusterSpec(_message.Message):
     FLOATING_ADDRESSES_FIELD_NUMBER: _builtins.int
     INTERNAL_DOMAINS_FIELD_NUMBER: _builtins.int
     FRONT_DOOR_CONSTRAINTS_FIELD_NUMBER: _builtins.int
+    TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
     REQUIRED_SIGNATURES_FIELD_NUMBER: _builtins.int
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     strategy: _types_pb2.PlacementStrategy.ValueType
@@ -877,6 +878,10 @@ class ClusterSpec(_message.Message):
         """Nodes whose front door answers, as for tasks (Placement.constraints); empty = all."""
 
     @_builtins.property
+    def trusted_proxies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Networks of CDNs and load balancers: the front door believes their forwarded headers and PROXY protocol."""
+
+    @_builtins.property
     def required_signatures(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequiredSignature]: ...
     @_builtins.property
     def lost_after(self) -> Global___LostAfter:
@@ -900,12 +905,13 @@ class ClusterSpec(_message.Message):
         floating_addresses: _abc.Iterable[_builtins.str] | None = ...,
         internal_domains: _abc.Iterable[_builtins.str] | None = ...,
         front_door_constraints: _abc.Iterable[_builtins.str] | None = ...,
+        trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
         required_signatures: _abc.Iterable[Global___RequiredSignature] | None = ...,
         lost_after: Global___LostAfter | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "required_signatures", b"required_signatures", "strategy", b"strategy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

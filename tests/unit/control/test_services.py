@@ -14,7 +14,8 @@ from flota.rpc.errors import (
     OutOfSequence,
     Unsupported,
 )
-from flota.specs.syntax.routes import parse_route
+from flota.specs.syntax.routes import parse_route, route_text
+from flota.specs.syntax.traefik import read_labels
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     GetServiceRequest,
@@ -172,6 +173,33 @@ async def test_a_route_is_one_services(cluster: Cluster) -> None:
     await create_service(cluster, "x", routed("shop.example.com/other", "*.example.com", "*"))
     with refused(AlreadyExists, taken):
         await update_service(cluster, cluster.service("x"), routed("shop.example.com/api"))
+
+
+def labelled(rule: str, middlewares: str = "") -> Change:
+    def change(spec: ServiceSpec) -> None:
+        start = "traefik.http.routers.r."
+        spec.routes.extend(read_labels({f"{start}rule": rule, f"{start}middlewares": middlewares}).routes)
+
+    return change
+
+
+async def test_routers_share_a_host_and_are_plain_routes_or_refused_while_older_managers_take_part(
+    cluster: Cluster,
+) -> None:
+    await create_service(cluster, "web", labelled("Host(`a.b`)"))
+    await create_service(cluster, "posts", labelled("Host(`a.b`) && Method(`POST`)"))
+    for change in (labelled("Host(`a.b`)"), routed("a.b")):
+        with refused(AlreadyExists, "route a.b of service x leads to service web already"):
+            await create_service(cluster, "x", change)
+    stored = cluster.store.cluster
+    assert stored is not None
+    older = type(stored).FromString(stored.SerializeToString())
+    older.feature_level = 3
+    await cluster.put(older)
+    await create_service(cluster, "plain", labelled("Host(`c.b`) && PathPrefix(`/api`)"))
+    assert list(map(route_text, cluster.service("plain").spec.routes)) == ["c.b/api,plain"]
+    with refused(FailedPrecondition, "a router of Traefik's labels with a middleware or a finer rule needs feature…"):
+        await create_service(cluster, "x", labelled("Host(`d.b`)", "guard@file"))
 
 
 async def test_who_does_not_answer_routes_is_named(cluster: Cluster) -> None:

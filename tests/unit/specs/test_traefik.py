@@ -1,119 +1,217 @@
-"""Traefik's labels, as people's stacks carry them, read as routes."""
+"""Traefik's labels, as people's stacks carry them, read as routes and resolved in their cluster."""
+
+import re
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from flota.specs.syntax.routes import route_text
-from flota.specs.syntax.traefik import read_labels
+from flota.specs.errors import SpecError
+from flota.specs.ownership import SHARED, STACK
+from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.definitions import read_file
+from flota.specs.routing.matching import Request, route_for
+from flota.specs.routing.resolving import resolve, route_warnings
+from flota.specs.rules.routes import check_routes
+from flota.specs.syntax.routes import parse_route
+from flota.specs.syntax.traefik import follow_labels, read_labels, routes_of_labels
+from flota.v1.front_door import LATCH, MIDDLEWARES, PURPOSE, place_of
+from flota.v1.objects_pb2 import Cluster, Config, Service
+from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.specs_pb2 import ServiceSpec
 
 R, S, M = "traefik.http.routers.", "traefik.http.services.", "traefik.http.middlewares."
 BCRYPT = "joe:$2y$05$" + "a" * 53
+RULE = f"{R}r.rule=Host(`a.b`)"
 
 
-def routes(*lines: str) -> list[str]:
-    found = read_labels(dict(line.split("=", 1) for line in lines))
-    assert found.warnings == []
-    return [route_text(route) for route in found.routes]
+def labelled(*lines: str, name: str = "app") -> Service:
+    made = Service(id=name)
+    made.spec.annotations.name = name
+    made.spec.annotations.labels.update(dict(line.split("=", 1) for line in lines))
+    made.spec.routes.extend(routes_of_labels(made.spec).routes)
+    check_routes(made.spec)
+    return made
 
 
-def test_a_service_with_https_and_a_redirect() -> None:
-    """The commonest of all: a router for each entry point, of which the one without TLS only redirects."""
-    assert routes(
-        "traefik.enable=true",
-        "traefik.docker.network=proxy",
-        "traefik.constraint-label=traefik-public",
-        "traefik.swarm.network=proxy",
-        f"{R}shop-http.rule=Host(`shop.example.com`)",
-        f"{R}shop-http.entrypoints=web",
-        f"{R}shop-http.middlewares=to-https",
-        f"{M}to-https.redirectscheme.scheme=https",
-        f"{M}to-https.redirectscheme.permanent=true",
-        f"{R}shop.rule=Host(`shop.example.com`)",
-        f"{R}shop.entrypoints=websecure",
-        f"{R}shop.tls=true",
-        f"{R}shop.tls.certresolver=le",
-        f"{S}shop.loadbalancer.server.port=8080",
-    ) == ["shop.example.com,port=8080"]
+def resolved(app: Service, *others: Service, file: str = "", cluster: Cluster | None = None) -> list[HttpRoute]:
+    config = Config(id="file")
+    config.spec.annotations.labels[PURPOSE], config.spec.data = MIDDLEWARES, file.encode()
+    return resolve(app, Catalog.of([cluster or Cluster()], [app, *others], [config]))
+
+
+def steps(route: HttpRoute) -> list[str | None]:
+    assert route.resolution.closed == ""
+    return [step.WhichOneof("kind") for step in route.resolution.steps]
 
 
 @pytest.mark.parametrize(
     ("rule", "places"),
     [
-        ("Host(`a.example.com`) || Host(`b.example.com`)", ["a.example.com", "b.example.com"]),
-        ("Host(`a.example.com`, `b.example.com`) && PathPrefix(`/api/`)", ["a.example.com/api", "b.example.com/api"]),
-        ("(Host(`a.example.com`)||Host(`b.example.com`))&&(PathPrefix(`/x`)||Path(`/y`))",
-         ["a.example.com/x", "a.example.com/y", "b.example.com/x", "b.example.com/y"]),
+        ("Host(`a.b`) || Host(`C.b.`)", ["a.b", "c.b"]),
+        ("Host(`a.b`, `c.b`) && PathPrefix(`/api/`)", ["a.b/api", "c.b/api"]),
+        ("(Host(`a.b`)||Host(`c.b`))&&(PathPrefix(`/x`)||Path(`/y`))", ["a.b/x", "a.b/y", "c.b/x", "c.b/y"]),
         ('PathPrefix("/only")', ["/only"]),
     ],
-)  # fmt: skip
-def test_rules(rule: str, places: list[str]) -> None:
-    assert routes(f"{R}r.rule={rule}", f"{R}r.entrypoints=websecure") == places
+)
+def test_each_alternative_is_a_route_that_earlier_releases_keep_closed(rule: str, places: list[str]) -> None:
+    routes = labelled(f"{R}r.rule={rule}").spec.routes
+    assert [place_of(route) for route in routes] == places
+    assert all(route.allowed == [LATCH] for route in routes)
 
 
-def test_middlewares_the_port_and_cookies() -> None:
-    assert routes(
-        f"{R}r.rule=Host(`a.example.com`) && PathPrefix(`/api`)",
-        f"{R}r.middlewares=all@swarm",
-        f"{M}all.chain.middlewares=auth,strip,extra",
-        f"{M}auth.basicauth.users={BCRYPT}",
-        f"{M}strip.stripprefix.prefixes=/api",
-        f"{M}extra.headers.customrequestheaders.X-Script-Name=/api",
-        f"{S}r.loadbalancer.server.port=50051",
-        f"{S}r.loadbalancer.server.scheme=h2c",
-        f"{S}r.loadbalancer.sticky.cookie.name=sid",
-    ) == [
-        f"a.example.com/api,port=50051,protocol=h2c,strip-path,plain,cookie=sid,user={BCRYPT},"
-        "request-header=x-script-name:/api"
-    ]  # fmt: skip
+def test_patterns_of_traefik_2() -> None:
+    routes = resolved(labelled(f"{R}r.rule=HostRegexp(`{{sub:[a-z]{{2}}}}.b`) && Path(`/u/{{id}}`)"))
+    for host, path, matches in (("ab.b", "/u/7", True), ("abc.b", "/u/7", False), ("ab.b", "/u/7/x", False)):
+        assert (route_for(Request(True, host, path), routes) is not None) == matches
 
 
-def test_limits() -> None:
-    assert routes(
-        f"{R}r.rule=PathPrefix(`/api`)", f"{R}r.tls=true", f"{R}r.middlewares=a,b,c",
-        f"{M}a.ipallowlist.sourcerange=10.0.0.0/8, 127.0.0.1", f"{M}b.ratelimit.average=100",
-        f"{M}c.buffering.maxRequestBodyBytes=2000000",
-    ) == ["/api,allow=10.0.0.0/8,allow=127.0.0.1,max-body=2000000,max-requests=100"]  # fmt: skip
-
-
-def test_without_tls_it_is_answered_in_the_clear() -> None:
-    assert routes(f"{R}r.rule=Host(`a.example.com`)", f"{R}r.entrypoints=web") == ["a.example.com,plain"]
-    assert routes("traefik.enable=false", f"{R}r.rule=Host(`a.example.com`)") == []
+def test_the_port_scheme_and_cookie_of_the_service() -> None:
+    lines = ("server.port=50051", "server.scheme=h2c", "sticky.cookie.name=sid")
+    [route] = labelled(RULE, *(f"{S}r.loadbalancer.{line}" for line in lines)).spec.routes
+    assert (route.port, route.protocol, route.sticky_cookie) == (50051, HttpRoute.PROTOCOL_H2C, "sid")
+    assert labelled(RULE, "traefik.enable=False").spec.routes == []
 
 
 @pytest.mark.parametrize(
-    ("lines", "said"),
+    ("lines", "why"),
     [
-        ([f"{R}r.rule=Host(`a.b`) && ClientIP(`10.0.0.0/8`)"], "router r of the labels is left out: .*clientip is not"),
-        ([f"{R}r.rule=!Host(`a.b`)"], "left out: .*'!' is not understood"),
-        ([f"{R}r.rule=Host(`a.b`"], "left out: .*it breaks off"),
-        ([f"{R}r.rule=Host(`a.b`)", f"{R}r.middlewares=guard@file"], "'guard': there is no such middleware"),
-        (
-            [f"{R}r.rule=Host(`a.b`)", f"{R}r.middlewares=g", f"{M}g.digestauth.users=joe:x:y"],
-            "left out: .*this middleware is not understood",
-        ),
-        (
-            [f"{R}r.rule=Host(`a.b`)", f"{R}r.middlewares=g", f"{M}g.forwardauth.address=http://auth"],
-            "left out: .*this middleware is not understood",
-        ),
+        ([f"{R}r.rule=Host(`a.b`) && Moon(`full`)"], "the matcher Moon is not supported"),
+        ([f"{R}r.rule=Host(`a.b`"], "it breaks off"),
+        ([f"{R}r.rule=Host(`a.b`) && PathRegexp(`(?=a)`)"], "such a group"),
+        ([f"{R}r.middleware=typo"], "routers.r.middleware is not known"),
+        ([f"{R}r.entrypoints=vpn"], "entry point vpn"),
+        ([f"{R}r.tls.options=devices@file"], "tls.options=devices@file.*no config"),
+        ([f"{R}r.service=api@internal"], "a part of Traefik itself"),
+        ([f"{R}r.middlewares=guard@file"], "guard@file.*no config"),
+        ([f"{R}r.middlewares=g"], "no service has this middleware"),
+        ([f"{R}r.middlewares=g", f"{M}g.digestauth.users=joe:x:y"], "'digestauth': this type"),
+        ([f"{R}r.middlewares=g", f"{M}g.plugin.bouncer.enabled=true"], "'plugin': this type"),
+        ([f"{R}r.middlewares=g", f"{M}g.basicauth.users=joe:clear"], "invalid user 'joe'"),
+        ([f"{R}r.middlewares=g", f"{M}g.basicauth.usersfile=/run/secrets/staff"], "'staff': usersFile needs a secret"),
+        ([f"{R}r.middlewares=g", f"{M}g.forwardauth.address=http://login"], "'login': no such service"),
+        ([f"{R}r.middlewares=g", f"{M}g.ipallowlist.sourcerange=::1", f"{M}g.ipallowlist.ipstrategy.depth=1"], "proxy"),
+        ([f"{R}r.middlewares=g", f"{M}g.chain.middlewares=g"], "chains may be 8 deep"),
     ],
 )
-def test_what_may_keep_visitors_out_leaves_the_router_out(lines: list[str], said: str) -> None:
-    found = read_labels(dict(line.split("=", 1) for line in lines))
-    assert found.routes == []
-    [warning] = found.warnings
-    import re
+def test_what_cannot_be_honoured_is_closed_and_falls_to_no_other_route(lines: list[str], why: str) -> None:
+    app = labelled(RULE, *lines, f"{R}r.priority=99", f"{R}site.rule=Host(`a.b`)")
+    routes = resolved(app)
+    for secure in (False, True):
+        chosen = route_for(Request(secure, "a.b", "/"), routes)
+        assert chosen is not None
+        assert chosen.router.name == "r" or (not secure and steps(chosen) == ["to_https"])
+    assert re.search(rf"a\.b \(router r\) is closed \(403\): .*{why}", route_warnings(app, routes, Catalog())[0])
 
-    assert re.search(said, warning), warning
+
+def test_a_rule_that_is_not_understood_closes_no_host_of_another_service() -> None:
+    app = labelled(f"{R}r.rule=Moon(`full`)", f"{R}site.rule=Host(`a.b`)")
+    assert {route.host for route in app.spec.routes} == {"a.b"}
 
 
-def test_what_is_harmless_is_named_and_the_route_is_there() -> None:
-    lines = (
-        f"{R}r.rule=Host(`a.example.com`)", f"{R}r.middlewares=gzip", f"{M}gzip.compress=true", f"{R}r.priority=10",
-        "traefik.tcp.routers.db.rule=HostSNI(`*`)",
+def test_what_has_no_effect_is_named() -> None:
+    app = labelled(
+        RULE, f"{R}r.middlewares=again", f"{M}again.retry.attempts=3", f"{R}r.entrypoints=websecure,vpn",
+        "traefik.tcp.routers.db.rule=HostSNI(`*`)", "traefik.frontend.rule=Host:a.b",
     )  # fmt: skip
-    found = read_labels(dict(line.split("=", 1) for line in lines))
-    assert [route.host for route in found.routes] == ["a.example.com"]
-    assert found.warnings == [
-        "label traefik.http.routers.r.priority has no meaning here",
-        "label traefik.tcp.routers.db.rule has no meaning here",
-        "label traefik.http.middlewares.gzip.compress has no meaning here",
+    assert routes_of_labels(app.spec).warnings == [
+        "router db gives no route for TCP without a TLS server name: publish the port instead",
+        "label traefik.frontend.rule has no meaning here",
     ]
+    assert route_warnings(app, resolved(app), Catalog()) == [
+        "router r does not answer on its entry point vpn",
+        "middleware again: retry has no meaning here",
+    ]
+
+
+def test_a_bare_router_for_http_does_not_open_what_https_guards() -> None:
+    bare, guarded = resolved(
+        labelled(
+            f"{R}a.rule=Host(`a.b`)", f"{R}a.entrypoints=web", f"{R}b.rule=Host(`a.b`)", f"{R}b.tls=true",
+            f"{R}b.middlewares=staff", f"{M}staff.basicauth.users={BCRYPT}",
+        )
+    )  # fmt: skip
+    assert (steps(bare), steps(guarded)) == (["to_https"], ["password"])
+
+
+def test_middlewares_of_other_services_unless_they_differ_or_are_another_teams() -> None:
+    app = labelled(RULE, f"{R}r.middlewares=staff@swarm", f"{STACK}=shop")
+    definition = f"{M}staff.basicauth.users={BCRYPT}"
+    shared = labelled(definition, f"{STACK}=edge", name="edge")
+    assert steps(resolved(app, shared)[0]) == ["password"]
+    other = labelled(f"{M}staff.compress=true", f"{STACK}=blog", name="blog")
+    assert "blog, edge define this middleware differently" in resolved(app, shared, other)[0].resolution.closed
+    cluster = Cluster()
+    cluster.users["blogger"].stacks.append("blog")
+    assert steps(resolved(app, shared, other, cluster=cluster)[0]) == ["password"]
+    assert "another team's" in resolved(app, other, cluster=cluster)[0].resolution.closed
+    other.spec.annotations.labels[SHARED] = "shop"
+    assert steps(resolved(app, other, cluster=cluster)[0]) == ["compress"]
+
+
+YAML = """
+entryPoints:
+  public: {address: ":443"}
+http:
+  middlewares:
+    all: {chain: {middlewares: [near, zip]}}
+    near: {ipAllowList: {sourceRange: [10.0.0.0/8]}}
+    zip: {compress: {}}
+tls:
+  options:
+    modern: {minVersion: VersionTLS13}
+    devices: {clientAuth: {caFiles: [ca.pem], clientAuthType: RequireAndVerifyClientCert}}
+"""
+
+
+def test_a_file_has_middlewares_tls_options_and_entry_points() -> None:
+    lines = RULE, f"{R}r.middlewares=all@file", f"{R}r.entrypoints=public"
+    [route] = resolved(labelled(*lines, f"{R}r.tls.options=modern@file"), file=YAML)
+    assert (steps(route), route.resolution.http) == (["modern_tls", "allow", "compress"], False)
+    [route] = resolved(labelled(*lines, f"{R}r.tls.options=devices@file"), file=YAML)
+    assert "client certificates" in route.resolution.closed
+    toml = "[http.middlewares.all.rateLimit]\naverage = 6\nperiod = '1m'\n"
+    assert resolved(labelled(*lines[:2]), file=toml)[0].resolution.steps[0].rate.per_second == 0.1
+
+
+@pytest.mark.parametrize("text", [b"", b"\xff", b"a: [", b"a: &a {b: *a}", b"http: {{ env }}", b"#" * 40_000])
+def test_a_bad_file_is_refused_in_one_line(text: bytes) -> None:
+    with pytest.raises(SpecError, match=r"^[^\n]*file[^\n]*$"):
+        read_file(text)
+
+
+def test_labels_are_left_to_a_service_that_publishes_the_ports() -> None:
+    app, proxy = labelled(RULE), labelled(name="traefik")
+    proxy.spec.endpoint.ports.add(published_port=443, target_port=8443)
+    assert resolved(app, proxy) == []
+    new = ServiceSpec(annotations=app.spec.annotations)
+    assert "left to service traefik" in follow_labels(new, ServiceSpec(), "traefik")[0]
+    assert new.routes == []
+
+
+def test_routes_follow_the_labels_and_others_stay() -> None:
+    stored = labelled(RULE).spec
+    stored.routes[0].access_log = True
+    stored.routes.append(parse_route("own.b"))
+    asked = ServiceSpec.FromString(stored.SerializeToString())
+    asked.annotations.labels[f"{R}r.rule"] = "Host(`c.b`)"
+    assert follow_labels(asked, stored) == []
+    assert [(route.host, route.access_log) for route in asked.routes] == [("c.b", True), ("own.b", False)]
+
+
+def test_labels_of_containers_count_if_the_service_has_none() -> None:
+    spec = ServiceSpec()
+    spec.task.container.labels[f"{R}r.rule"] = "Host(`a.b`)"
+    assert [(route.host, route.port) for route in routes_of_labels(spec, [9000, 3000]).routes] == [("a.b", 3000)]
+    spec.annotations.labels["traefik.enable"] = "true"
+    assert "of the container is not read" in routes_of_labels(spec).warnings[0]
+
+
+@given(
+    st.dictionaries(
+        st.sampled_from([f"{R}r.{key}" for key in ("rule", "priority", "service", "middlewares", "entrypoints")]),
+        st.lists(st.sampled_from([*'()!,`"\\é 1-', "&&", "||", "Host(`a.b`)", "Path(`/{`)", "Query"])).map("".join),
+    )
+)
+def test_any_labels_give_routes_that_managers_accept(labels: dict[str, str]) -> None:
+    check_routes(ServiceSpec(routes=read_labels(labels).routes))

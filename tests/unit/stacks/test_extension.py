@@ -89,11 +89,25 @@ def test_labels_for_traefik_are_routes_too() -> None:
             x-flota: {routes: []}
     """)
     trees = {spec.annotations.name: extension_tree(spec) for spec in made.services}
-    assert trees == {
-        "s_shop": {"routes": ["shop.example.com,port=8080", "www.example.com,port=8080"]},
-        "s_other": {"routes": []},
+    assert trees == {"s_shop": {}, "s_other": {"routes": []}}, "an export leaves routers to the labels"
+    routes = [(route.host, route.port, route.router.name) for spec in made.services for route in spec.routes]
+    assert routes == [("shop.example.com", 8080, "shop"), ("www.example.com", 8080, "shop")]
+    assert made.warnings == []
+
+
+def test_a_service_that_routes_ask_gets_connected_and_own_routes_can_join_those_of_labels() -> None:
+    made = stack("""
+        services:
+          app:
+            image: x
+            labels: ["traefik.http.routers.app.rule=Host(`a.example.com`)"]
+            x-flota: {routes: ["b.example.com,auth=http://login:9091/verify", "@labels"]}
+          login: {image: x}
+    """)
+    assert {spec.annotations.name: extension_tree(spec)["routes"] for spec in made.services} == {
+        "s_app": ["b.example.com,auth=http://login:9091/verify", "@labels"],
+        "s_login": ["@auth"],
     }
-    assert made.warnings == ["service shop: label traefik.http.middlewares.zip.compress has no meaning here"]
 
 
 @pytest.mark.parametrize("text", ["x-flota: {}", "x-flota: ", "x-flota: {stopped: false, health_action: restart}"])

@@ -53,3 +53,5 @@ networks:
     name: public
 volumes:
   certificates: {}
+# Warning: service traefik: labels for Traefik are left to service traefik, which publishes port 80 or 443
+# Warning: service whoami: labels for Traefik are left to service traefik, which publishes port 80 or 443

@@ -1,5 +1,5 @@
 -- Passwords as `htpasswd` hashes them unless told otherwise: apr1, of which crypt(3), and so HAProxy, knows nothing.
--- The algorithm is that of apr_md5.c in Apache's apr-util. USERS is written before this text: list → name → hash.
+-- The algorithm is that of apr_md5.c in Apache's apr-util. Also its unsalted SHA-1, {SHA}.
 
 local ALPHABET = "./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
@@ -39,12 +39,15 @@ local function apr1(md5, password, salt)
 end
 
 -- Whether the request has the name and password of one of the list's users.
-core.register_fetches("apr1", function(request, list)
+core.register_fetches("password", function(request, list)
     local said = (request.f:req_fhdr("authorization") or ""):match("^[Bb]asic +(%S+)$")
     local name, password = (said and request.c:b64dec(said) or ""):match("^([^:]*):(.*)$")
-    local hash = name and USERS[list] and USERS[list][name]
+    local hash = name and SETTINGS[list][name] and SETTINGS[list][name][1]
     if not hash then
         return 0
+    end
+    if hash:sub(1, 5) == "{SHA}" then
+        return "{SHA}" .. request.c:base64(request.c:digest(password, "sha1")) == hash and 1 or 0
     end
     local function md5(data)
         return request.c:digest(data, "md5")

@@ -1,0 +1,17 @@
+"""`flota route`: the list of its commands."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli.groups import Group, Lazy
+
+_LAZY = {
+    "ls": Lazy("flota.cli.commands.route_ls", "ls", "List the routes of all services"),
+    "explain": Lazy("flota.cli.commands.route_ls", "explain", "Show where a request leads, and through which guards"),
+}
+
+
+@click.group(cls=Group, lazy=_LAZY)
+def route() -> None:
+    """Show the routes of the front door. `service create --route` and Traefik's labels make them."""

@@ -1,0 +1,55 @@
+"""`flota route ls` and `route explain`."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli.groups import Command
+from flota.cli.options import format_option, quiet_option
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.session import Session, talks
+
+_COLUMNS = tuple(Column(name, name.upper()) for name in ("Route", "Service", "Port", "Guards", "Certificate", "State"))
+
+
+@click.command(cls=Command, examples=["flota route ls", "flota route ls --format '{{.Route}} {{.Router}} {{.Rule}}'"])
+@format_option
+@quiet_option("Print only hosts and paths.")
+@talks
+async def ls(session: Session, form: str | None, quiet: bool) -> None:
+    """List the routes of all services. Why a route is closed is written to the standard error."""
+    from flota.cli.output import routes
+
+    listing = await routes.listing(session)
+    rows = sorted(routes.rows(listing), key=lambda row: (row["Route"], row["Service"], row["Router"]))
+    if quiet and form is None:
+        for place in dict.fromkeys(row["Route"] for row in rows):
+            click.echo(place)
+        return
+    print_rows(_COLUMNS, rows, form, more_headers={"Router": "ROUTER", "Rule": "RULE"})
+    for service, line in routes.troubles(listing):
+        click.echo(f"{service}: {line}", err=True)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota route explain https://shop.example.com/admin",
+        "flota route explain -X POST --client 10.0.0.7 -H 'X-Version: 2' shop.example.com/api",
+    ],
+)
+@click.option("-X", "--method", default="GET", metavar="METHOD", help="The request's method.")
+@click.option("-H", "--header", "headers", multiple=True, metavar="NAME:VALUE", help="A header; can be repeated.")
+@click.option("--client", default="", metavar="ADDRESS", help="The client's address.")
+@click.argument("url")
+@talks
+async def explain(session: Session, url: str, method: str, headers: tuple[str, ...], client: str) -> None:
+    """Show which service a request for URL would reach, through which guards, and with which certificate.
+
+    Without a scheme the URL is taken as https. The command fails if no route matches.
+    """
+    from flota.cli.output import routes
+
+    request = routes.request_of(url, method, headers, client)
+    for name, text in routes.explanation(request, await routes.listing(session)):
+        click.echo(f"{name + ':' if name else '':13}{text}")

@@ -1,0 +1,228 @@
+"""Routes of the front door in words: for `flota route`, `service ps` and `doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import re
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+import grpc
+import grpc.aio
+
+from flota.cli.failures import CommandFailed
+from flota.cli.session import Session
+from flota.specs.routing.matching import Request, has_host, route_for
+from flota.specs.syntax.routes import PROTOCOLS
+from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
+from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
+from flota.v1.objects_pb2 import Node
+from flota.v1.route_order import GUARDS, LIMITS, normal_path
+from flota.v1.route_patterns import replace_first, translate
+from flota.v1.routes_pb2 import HttpRoute, RouteCondition, RouteStep
+
+_WORDS = {
+    "max_body_bytes": "max-body", "max_in_flight": "in-flight", "modern_tls": "TLS 1.3", "rate": "max-requests",
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Listing:
+    """The managers' routes, and what nodes leave out (NodeDescription.door_faults)."""
+
+    answer: ListRoutesResponse
+    faults: dict[str, str]
+
+    def fault(self, service_id: str, route: HttpRoute) -> str:
+        """Why nodes leave the route out; empty if none does."""
+        return self.faults.get(f"{service_id} {title_of(route)}", "")
+
+    def certificate(self, host: str) -> ListRoutesResponse.Certificate | None:
+        """A valid one before one that has expired; of those, one for the host itself before a wildcard."""
+        fitting = [one for one in self.answer.certificates if any(has_host(name, host) for name in one.names)]
+        now = time.time()
+        return max(
+            fitting,
+            key=lambda one: (one.expires_at.seconds > now, host in one.names, one.expires_at.seconds),
+            default=None,
+        )
+
+
+async def listing(session: Session) -> Listing:
+    """Raises AioRpcError."""
+    answer, nodes = await asyncio.gather(
+        session.control.ListRoutes(ListRoutesRequest()), session.control.ListNodes(ListNodesRequest())
+    )
+    return Listing(answer, _faults(nodes.nodes))
+
+
+async def listing_if_known(session: Session, nodes: Iterable[Node]) -> Listing:
+    """Without routes if the managers are of an earlier release."""
+    try:
+        answer = await session.control.ListRoutes(ListRoutesRequest())
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
+            raise
+        answer = ListRoutesResponse()
+    return Listing(answer, _faults(nodes))
+
+
+def _faults(nodes: Iterable[Node]) -> dict[str, str]:
+    return {what: why for node in nodes for what, why in node.description.door_faults.items()}
+
+
+def troubles(found: Listing) -> Iterator[tuple[str, str]]:
+    """Services' names, each with a line about a route that is closed or left out, or a label without effect."""
+    for service in sorted(found.answer.services, key=lambda one: one.service_name):
+        yield from ((service.service_name, line) for line in service.warnings)
+        for route in service.routes:
+            if why := found.fault(service.service_id, route):
+                yield service.service_name, f"route {title_of(route)} is left out (503): {why}"
+
+
+def rows(found: Listing) -> Iterator[dict[str, str]]:
+    """For `route ls`."""
+    for service in found.answer.services:
+        for route in service.routes:
+            kinds = (step.WhichOneof("kind") or "" for step in route.resolution.steps)
+            certificate = found.certificate(route.host) if route.host and route.resolution.https else None
+            yield {
+                "Route": place_of(route),
+                "Service": service.service_name,
+                "Port": _port(route),
+                "Guards": ", ".join(_WORDS.get(kind, kind) for kind in kinds if kind in GUARDS | LIMITS),
+                "Certificate": certificate.secret if certificate is not None else "",
+                "State": "left out" if found.fault(service.service_id, route) else _state(route),
+                "Router": route.router.name,
+                "Rule": _rule(route),
+            }
+
+
+def request_of(url: str, method: str, headers: Iterable[str], client: str) -> Request:
+    """Raises CommandFailed."""
+    try:
+        parts = urlsplit(url if "://" in url else f"https://{url}")
+        if parts.scheme not in ("http", "https") or not parts.hostname:
+            raise ValueError("a URL such as https://shop.example.com/api is needed")
+    except ValueError as error:
+        raise CommandFailed(f"invalid URL {url!r}: {error}") from None
+    try:
+        client = client and str(ipaddress.ip_address(client))
+    except ValueError:
+        raise CommandFailed(f"invalid --client {client!r}: an IP address is needed") from None
+    said = {name.strip().lower(): value.strip() for name, _, value in (one.partition(":") for one in headers)}
+    host, path = parts.hostname.rstrip("."), normal_path(parts.path or "/")
+    return Request(parts.scheme == "https", host, path, parts.query, method.upper(), said, client)
+
+
+def explanation(request: Request, found: Listing) -> Iterator[tuple[str, str]]:
+    """Names and texts of lines. Raises CommandFailed if no route matches."""
+    routes = [(service, route) for service in found.answer.services for route in service.routes]
+    route = route_for(request, (route for _, route in routes))
+    if route is None:
+        raise CommandFailed(f"no route matches {request.host}{request.path}: the answer is 404")
+    service = next(service for service, one in routes if one is route)
+    yield "Route", title_of(route)
+    if route.HasField("router"):
+        yield "Rule", f"{_rule(route)}, priority {route.router.priority}"
+    yield "Service", f"{service.service_name}, port {_port(route)}"
+    certificate = found.certificate(request.host)
+    if route.protocol == HttpRoute.PROTOCOL_PASSTHROUGH:
+        yield "Certificate", "the container's own"
+    elif request.secure and certificate is None:
+        yield "Certificate", "none: TLS is refused"
+    elif request.secure and certificate is not None:
+        yield (
+            "Certificate",
+            f"{certificate.secret}, valid until {certificate.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC",
+        )
+    to_https = not route.resolution.http if route.HasField("router") else certificate is not None and not route.plain
+    if why := found.fault(service.service_id, route):
+        yield "Answer", f"503, the route is left out: {why}"
+    elif route.resolution.closed:
+        yield "Answer", f"403, the route is closed: {route.resolution.closed}"
+    elif to_https and not request.secure:
+        yield "Answer", "a redirect to HTTPS"
+    elif route.maintenance:
+        yield "Answer", "503, the route is in maintenance"
+    else:
+        yield from _walk(request, route)
+
+
+def _walk(request: Request, route: HttpRoute) -> Iterator[tuple[str, str]]:
+    """The steps that the request passes, up to the one that answers it."""
+    path, query = request.path, f"?{request.query}" if request.query else ""
+    for step in route.resolution.steps:
+        url = f"{'https' if request.secure else 'http'}://{request.host}{path}{query}"
+        if step.WhichOneof("kind") in GUARDS | LIMITS:
+            yield "Guard", _guard(step) + (f" ({step.name})" if step.name else "")
+        if step.HasField("allow") and not _may_pass(request.client, step.allow.values):
+            yield "Answer", "403, the client is not allowed"
+            return
+        if step.HasField("to_https") and not request.secure:
+            yield "Answer", "a redirect to HTTPS"
+            return
+        if (
+            step.HasField("redirect")
+            and (new := replace_first(step.redirect.pattern, step.redirect.replacement, url)) != url
+        ):
+            yield "Answer", f"a redirect to {new}"
+            return
+        if step.HasField("rewrite"):
+            path = "/" + replace_first(step.rewrite.pattern, step.rewrite.replacement, path).lstrip("/")
+        if found := next(filter(None, (re.match(translate(one).text, path) for one in step.strip.values)), None):
+            path = "/" + path[found.end() :].lstrip("/")
+    if route.protocol not in BY_SERVER_NAME:
+        yield "Request", f"{request.method} {path}{query}"
+
+
+def _may_pass(client: str, networks: Iterable[str]) -> bool:
+    return any(not client or ipaddress.ip_address(client) in ipaddress.ip_network(one) for one in networks)
+
+
+def _guard(step: RouteStep) -> str:
+    match step.WhichOneof("kind"):
+        case "allow":
+            return f"only clients in {', '.join(step.allow.values) or 'no network'}"
+        case "password":
+            secret = [f"the users of secret {step.password.users_secret}"] if step.password.users_secret else []
+            return f"a password of {', '.join((*step.password.users, *secret))}"
+        case "auth":
+            return f"single sign-on at {step.auth.url}"
+        case "hosts":
+            return f"only the hosts {', '.join(step.hosts.values)}"
+        case "rate":
+            burst = f", {step.rate.burst} at once" if step.rate.burst else ""
+            return f"at most {step.rate.per_second:g} requests a second{burst}"
+        case "max_body_bytes":
+            return f"bodies of at most {step.max_body_bytes} bytes"
+        case "max_in_flight":
+            return f"at most {step.max_in_flight} requests at a time"
+    return "only TLS 1.3"
+
+
+def _port(route: HttpRoute) -> str:
+    words = [f"/{word}" for word, protocol in PROTOCOLS.items() if protocol and protocol == route.protocol]
+    return f"{route.port or USUAL_PORT}{''.join(words)}"
+
+
+def _state(route: HttpRoute) -> str:
+    resolution = route.resolution
+    if resolution.closed or route.maintenance:
+        return "closed" if resolution.closed else "maintenance"
+    if resolution.http == resolution.https:
+        return "open" if resolution.http else "unused"
+    return "open (HTTP)" if resolution.http else "open (HTTPS)"
+
+
+def _rule(route: HttpRoute) -> str:
+    def words(one: RouteCondition) -> str:
+        kind = RouteCondition.Kind.Name(one.kind).removeprefix("KIND_").title().replace("_", "")
+        return f"{'!' * one.negated}{kind}({f'{one.name}, ' if one.name else ''}{one.value})"
+
+    if not route.HasField("router"):
+        return ""
+    return " && ".join([f"Host({route.host or '*'})", *map(words, route.router.conditions)])

@@ -1,0 +1,20 @@
+"""Keeps a service's routes in step with its labels for Traefik, in commands that create or update one service."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flota.specs.syntax import traefik
+from flota.v1.control_pb2 import ListServicesRequest
+from flota.v1.specs_pb2 import ServiceSpec
+
+if TYPE_CHECKING:
+    from flota.v1.control_pb2_grpc import ControlAsyncStub
+
+
+async def follow_labels(control: ControlAsyncStub, asked: ServiceSpec, stored: ServiceSpec) -> list[str]:
+    """Change the routes of `asked` if its labels differ from those of `stored`. Returns warnings for the user."""
+    if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
+        return []
+    services = (await control.ListServices(ListServicesRequest())).services
+    return traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))

@@ -1,0 +1,163 @@
+-- Single sign-on: asks another service about a request, as Traefik's forwardAuth does. An answer of 2xx admits the
+-- request (txn.admitted); any other one goes to the visitor.
+
+local SOCKET = ASK_SOCKET .. (os.getenv("FLOTA_PROCESS") or "")
+local SECONDS = 30
+-- Bytes of a refusal's headers and body that fit into HAProxy's buffer.
+local LARGEST = 20000
+
+local function set_of(names)
+    local found = {}
+    for _, name in ipairs(names) do
+        found[name] = true
+    end
+    return found
+end
+
+local HOP_BY_HOP = set_of({ "connection", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade", "content-length",
+    "expect", "proxy-connection", "host", "x-flota-backend" })
+-- Set by the front door, whatever else the service may see.
+local FORWARDED = set_of({ "x-forwarded-for", "x-forwarded-proto", "x-forwarded-port", "x-real-ip" })
+
+-- Whether a list has the name; an entry that ends in * is a prefix.
+local function has(list, name)
+    for _, entry in ipairs(list or {}) do
+        if entry == name or (entry:sub(-1) == "*" and name:sub(1, #entry - 1) == entry:sub(1, -2)) then
+            return true
+        end
+    end
+    return false
+end
+
+local function question(txn, settings, headers)
+    local method, uri = txn.f:method(), txn.f:pathq() or "/"
+    -- One spelling of the host: the service's rules go by it.
+    local host = (txn.f:req_fhdr("x-forwarded-host") or ""):lower():gsub("%.+$", ""):gsub("%.+:", ":")
+    local own = {
+        ["x-forwarded-method"] = method, ["x-forwarded-host"] = host, ["x-forwarded-uri"] = uri, ["x-original-method"] = method,
+        ["x-original-url"] = (txn.f:req_fhdr("x-forwarded-proto") or "http") .. "://" .. host .. uri,
+    }
+    local lines = {
+        (settings.keep_method and method or "GET") .. " " .. settings.target[1] .. " HTTP/1.1",
+        "host: " .. settings.host[1], "connection: close", "x-flota-backend: " .. settings.backend[1],
+    }
+    for name, value in pairs(own) do
+        lines[#lines + 1] = name .. ": " .. value
+    end
+    for name, values in pairs(headers) do
+        local is_forged = name:gsub("_", "-"):match("^x%-forwarded%-") or name:gsub("_", "-"):match("^x%-original%-")
+        if FORWARDED[name] or (not HOP_BY_HOP[name] and not is_forged and (not settings.given or has(settings.given, name))) then
+            for index = 0, #values do
+                lines[#lines + 1] = name .. ": " .. values[index]
+            end
+        end
+    end
+    return table.concat(lines, "\r\n") .. "\r\n\r\n"
+end
+
+-- The status and the headers, as a list of pairs; nothing if the answer breaks off.
+local function read_head(socket)
+    local status = tonumber((socket:receive("*l") or ""):match("^HTTP/1%.%d (%d%d%d)"))
+    local headers = {}
+    while status do
+        local line = socket:receive("*l")
+        if not line then
+            return nil
+        elseif line == "" then
+            if status < 200 then
+                return read_head(socket)
+            end
+            return status, headers
+        end
+        local name, value = line:match("^([^:]+):%s*(.*)$")
+        headers[#headers + 1] = { name:lower(), value }
+    end
+end
+
+-- Empty if it has more than `room` bytes.
+local function read_body(socket, headers, room)
+    local length, chunked = nil, false
+    for _, header in ipairs(headers) do
+        length = header[1] == "content-length" and tonumber(header[2]) or length
+        chunked = chunked or header[1] == "transfer-encoding"
+    end
+    if not chunked then
+        return length and length > 0 and length <= room and socket:receive(length) or ""
+    end
+    local body = ""
+    while true do
+        local size = tonumber((socket:receive("*l") or ""):match("^%x+") or "0", 16)
+        if size == 0 or #body + size > room then
+            return size == 0 and body or ""
+        end
+        body = body .. (socket:receive(size) or "")
+        socket:receive("*l")
+    end
+end
+
+local function refusal(txn, socket, settings, status, headers)
+    local reply = txn:reply()
+    if status == 401 and settings.sign_in then
+        reply:set_status(302)
+        reply:add_header("location", settings.sign_in[1])
+        return reply
+    end
+    local room = LARGEST
+    for _, header in ipairs(headers) do
+        room = room - #header[1] - #header[2] - 16
+    end
+    local body = txn.f:method() == "HEAD" and "" or read_body(socket, headers, room)
+    reply:set_status(status)
+    for _, header in ipairs(headers) do
+        if not HOP_BY_HOP[header[1]] and (body ~= "" or header[1] ~= "content-encoding") then
+            reply:add_header(header[1], header[2])
+        end
+    end
+    reply:set_body(body)
+    return reply
+end
+
+local function admit(txn, settings, sent, headers)
+    -- What the visitor says under these names never reaches the program, to which _ and - may be the same.
+    for name in pairs(sent) do
+        if has(settings.taken, name) or has(settings.taken, (name:gsub("_", "-"))) then
+            txn.http:req_del_header(name)
+        end
+    end
+    local cookies = txn:get_var("txn.cookies") or ""
+    for _, header in ipairs(headers) do
+        if has(settings.taken, header[1]) and not HOP_BY_HOP[header[1]] then
+            txn.http:req_add_header(header[1], header[2])
+        elseif header[1] == "set-cookie" and has(settings.cookies, header[2]:match("^[^=]*")) then
+            cookies = cookies .. header[2] .. "\n"
+        end
+    end
+    if cookies ~= "" then
+        txn:set_var("txn.cookies", cookies)
+    end
+    txn:set_var("txn.admitted", true)
+end
+
+core.register_action("auth", { "http-req" }, function(txn, key)
+    local settings, sent = SETTINGS[key], txn.http:req_get_headers()
+    local socket = core.tcp()
+    socket:settimeout(SECONDS)
+    local status, headers
+    if socket:connect(SOCKET) and socket:send(question(txn, settings, sent)) then
+        status, headers = read_head(socket)
+    end
+    local reply = status and status >= 300 and refusal(txn, socket, settings, status, headers)
+    socket:close()
+    if reply then
+        txn:done(reply)
+    elseif status then
+        admit(txn, settings, sent, headers)
+    end
+end, 1)
+
+core.register_action("auth_cookies", { "http-res" }, function(txn)
+    for cookie in txn:get_var("txn.cookies"):gmatch("[^\n]+") do
+        txn.http:res_add_header("set-cookie", cookie)
+    end
+    txn:unset_var("txn.cookies")
+end)

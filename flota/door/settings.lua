@@ -1,0 +1,16 @@
+-- Reads what the other scripts need to know of routes (files.py): SETTINGS[key][name] is a list of texts.
+-- SETTINGS_FILE and ASK_SOCKET are written before this text.
+
+SETTINGS = {}
+
+local function unescaped(text)
+    return (text:gsub("%%(%x%x)", function(code) return string.char(tonumber(code, 16)) end))
+end
+
+for line in io.lines(SETTINGS_FILE) do
+    local key, name, value = line:match("^(%S+) (%S+) (%S*)$")
+    name = unescaped(name)
+    SETTINGS[key] = SETTINGS[key] or {}
+    SETTINGS[key][name] = SETTINGS[key][name] or {}
+    table.insert(SETTINGS[key][name], unescaped(value))
+end

@@ -1,0 +1,195 @@
+"""What routes can name in a cluster: middlewares, TLS options, entry points, lists of users, services to ask. Pure.
+
+It follows the store object by object. Each setter returns whether routes may have another resolution now.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TypeVar
+from urllib.parse import urlsplit
+
+from flota.specs.errors import BadValue, SpecError
+from flota.specs.ownership import SHARED, STACK
+from flota.specs.routing.definitions import read_file
+from flota.specs.syntax.traefik import Sections, is_enabled, sections, traefik_labels, web_port
+from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS, USUAL_PORT
+from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
+from flota.v1.routes_pb2 import HttpRoute, RouteStep
+from flota.v1.types_pb2 import Annotations, PortConfig
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Source:
+    """A service, config or secret, and who may use it."""
+
+    id: str
+    name: str
+    stack: str
+    shared_with: frozenset[str]
+
+    @classmethod
+    def of(cls, id: str, annotations: Annotations) -> Source:
+        """From an object's name and labels."""
+        shared = frozenset(one.strip() for one in annotations.labels.get(SHARED, "").split(",") if one.strip())
+        return cls(id, annotations.name, annotations.labels.get(STACK, ""), shared)
+
+
+@dataclass(frozen=True)
+class _Definitions:
+    source: Source
+    kinds: Mapping[str, Sections]
+    # Of a config: the newest one counts.
+    age: int = 0
+
+
+@dataclass(frozen=True)
+class _Reachable:
+    """A service whose tasks are on the ingress network."""
+
+    source: Source
+    aliases: frozenset[str]
+    # Host of a route → its port and protocol.
+    hosts: Mapping[str, tuple[int, HttpRoute.Protocol.ValueType]] = field(default_factory=dict)
+
+
+class Catalog:
+    """See the module's docstring."""
+
+    def __init__(self) -> None:
+        self.trusted_proxies: tuple[str, ...] = ()
+        # For each user who is limited to stacks, those stacks.
+        self._teams: set[frozenset[str]] = set()
+        self._labels: dict[str, _Definitions] = {}
+        self._files: dict[str, _Definitions] = {}
+        self._users: dict[str, Source] = {}
+        self._reachable: dict[str, _Reachable] = {}
+        self._proxies: dict[str, str] = {}
+
+    @classmethod
+    def of(cls, clusters: Iterable[Cluster], services: Iterable[Service], things: Iterable[Secret | Config]) -> Catalog:
+        """Of a whole cluster."""
+        catalog = cls()
+        for cluster in clusters:
+            catalog.set_cluster(cluster)
+        for service in services:
+            catalog.set_service(service)
+            catalog.set_reachable(service)
+        for thing in things:
+            catalog.set_thing(thing, removed=False)
+        return catalog
+
+    def set_cluster(self, cluster: Cluster) -> bool:
+        """Take over trusted proxies and users."""
+        before = self.trusted_proxies, self._teams
+        self.trusted_proxies = tuple(cluster.spec.trusted_proxies)
+        self._teams = {frozenset(user.stacks) for user in cluster.users.values() if user.stacks}
+        return before != (self.trusted_proxies, self._teams)
+
+    def set_service(self, service: Service) -> bool:
+        """A removed service has only its id."""
+        spec, labels = service.spec, traefik_labels(service.spec)
+        kinds = {kind: found for kind in ("http", "tcp") if (found := sections(labels, kind, "middlewares"))}
+        defined = _Definitions(Source.of(service.id, spec.annotations), kinds) if kinds and is_enabled(labels) else None
+        port = web_port(spec)
+        is_proxy = port is not None and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS
+        changed = _put(self._labels, service.id, defined)
+        return _put(self._proxies, service.id, spec.annotations.name if is_proxy else None) or changed
+
+    def set_reachable(self, service: Service) -> bool:
+        """Take over whether a service can be asked, which only matters to routes with `auth`."""
+        spec = service.spec
+        is_attached = spec.routes or any(not port.publish_mode for port in spec.endpoint.ports)
+        if not is_attached or spec.HasField("sleep_after"):
+            return _put(self._reachable, service.id, None)
+        aliases = frozenset(alias.lower() for network in spec.task.networks for alias in network.aliases)
+        whole = (route for route in spec.routes if route.host and not route.path)
+        hosts = {route.host: (route.port, route.protocol) for route in whole if route.protocol not in BY_SERVER_NAME}
+        return _put(self._reachable, service.id, _Reachable(Source.of(service.id, spec.annotations), aliases, hosts))
+
+    def set_thing(self, thing: Secret | Config, removed: bool) -> bool:
+        """Take over a list of users or a file of middlewares."""
+        purpose = "" if removed else thing.spec.annotations.labels.get(PURPOSE)
+        source = Source.of(thing.id, thing.spec.annotations) if purpose else None
+        if isinstance(thing, Secret):
+            return _put(self._users, thing.id, source if purpose == USERS else None)
+        defined = None
+        if source is not None and purpose == MIDDLEWARES:
+            # It was checked when it got the label, unless an earlier release led.
+            with suppress(SpecError):
+                defined = _Definitions(source, read_file(thing.spec.data).kinds, thing.meta.created_at.ToNanoseconds())
+        return _put(self._files, thing.id, defined)
+
+    @property
+    def proxy(self) -> str:
+        """A service that publishes port 80 or 443 on all nodes, if any: Traefik's labels are left to it."""
+        return min(self._proxies.values(), default="")
+
+    def _may_use(self, user: Source, source: Source) -> bool:
+        """Nobody may decide who gets into a stack that they cannot change, unless an admin has shared the source."""
+        if source.shared_with & {"*", user.stack}:
+            return True
+        return all(user.stack in stacks for stacks in self._teams if source.stack in stacks)
+
+    def in_file(self, user: Source, kind: str, name: str) -> Mapping[str, str] | None:
+        """The options of a definition in a config: of the user's own stack, or else the newest."""
+        found = [one for one in self._files.values() if name in one.kinds.get(kind, ())]
+        usable = [one for one in found if self._may_use(user, one.source)]
+        best = max(usable, key=lambda one: (one.source.stack == user.stack, one.age, one.source.name), default=None)
+        return best.kinds[kind][name] if best is not None else None
+
+    def in_labels(self, user: Source, kind: str, name: str) -> Mapping[str, str]:
+        """The options of a middleware: the service's own, or else its stack's, or else the swarm's. Raises BadValue."""
+        own = self._labels.get(user.id)
+        if own is not None and name in own.kinds.get(kind, ()):
+            return own.kinds[kind][name]
+        found = [one for one in self._labels.values() if name in one.kinds.get(kind, ())]
+        usable = [one for one in found if self._may_use(user, one.source)]
+        nearest = [one for one in usable if user.stack and one.source.stack == user.stack] or usable
+        if not nearest:
+            hint = f"its service is another team's, and lacks the label {SHARED}"
+            raise BadValue(name, hint if found else "no service has this middleware in its labels")
+        options = nearest[0].kinds[kind][name]
+        if any(one.kinds[kind][name] != options for one in nearest):
+            services = ", ".join(sorted(one.source.name for one in nearest)[:5])
+            raise BadValue(name, f"the services {services} define this middleware differently")
+        return options
+
+    def users_secret(self, user: Source, name: str) -> str:
+        """The secret that stands for a file of users with this name. Raises BadValue."""
+        usable = {one.name for one in self._users.values() if self._may_use(user, one)}
+        for candidate in (f"{user.stack}_{name}", name):
+            if candidate in usable:
+                return candidate
+        raise BadValue(name, f"usersFile needs a secret of this name with the label {PURPOSE}={USERS}")
+
+    def locate(self, user: Source, auth: RouteStep.Auth) -> None:
+        """Fill in where the URL leads: to a service by its name or alias, or by its route's host. Raises BadValue."""
+        url = urlsplit(auth.url)
+        host, secure = (url.hostname or "").removeprefix("tasks."), url.scheme == "https"
+        there = [one for one in self._reachable.values() if self._may_use(user, one.source)]
+        found = (
+            [one for one in there if one.source.stack == user.stack and host in one.aliases]
+            or [one for one in there if one.source.name.lower() == host]
+            or [one for one in there if host in one.aliases or host in one.hosts]
+        )
+        if len(found) > 1:
+            raise BadValue(host, f"it stands for the services {', '.join(sorted(one.source.name for one in found))}")
+        if not found:
+            raise BadValue(host, "no such service can be asked: it needs a route, if only @auth, and must not sleep")
+        usual = url.port or (443 if secure else USUAL_PORT), HttpRoute.PROTOCOL_HTTPS if secure else None
+        port, protocol = found[0].hosts.get(host, usual)
+        auth.service_id, auth.port = found[0].source.id, port or USUAL_PORT
+        auth.protocol = protocol or HttpRoute.PROTOCOL_HTTP
+
+
+def _put(table: dict[str, T], key: str, value: T | None) -> bool:
+    """Set or remove an entry; whether that changed it."""
+    before = table.pop(key, None)
+    if value is not None:
+        table[key] = value
+    return before != value

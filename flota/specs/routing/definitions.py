@@ -1,0 +1,89 @@
+"""Reads middlewares, TLS options and entry points from a file in Traefik's format, YAML or TOML. Pure.
+
+Options are flattened to the form that they have in labels.
+"""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from flota.specs.errors import SpecError
+from flota.specs.syntax.traefik import Sections
+
+# Managers parse the file on the loop that carries heartbeats.
+LARGEST = 32 << 10
+_MOST_VALUES, _DEEPEST = 5000, 12
+# Between the items of a list, which in a file may have commas.
+SEPARATOR = "\n"
+_SECTIONS = {
+    "http": ("http", "middlewares"), "tcp": ("tcp", "middlewares"), "tls": ("tls", "options"),
+    "entry point": ("entrypoints",),
+}  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Definitions:
+    """Kind (`http` or `tcp` for middlewares, `tls`, `entry point`) → what is defined."""
+
+    kinds: dict[str, Sections] = field(default_factory=dict)
+
+
+@lru_cache(maxsize=64)
+def read_file(data: bytes) -> Definitions:
+    """Raises SpecError."""
+    if len(data) > LARGEST:
+        raise SpecError.of("data", "size of a file of middlewares", len(data), f"at most {LARGEST} bytes are allowed")
+    found: dict[str, Sections] = {}
+    for count, (path, value) in enumerate(_values(_parse(data), ())):
+        if count > _MOST_VALUES:
+            raise SpecError("data", f"a file of middlewares may have {_MOST_VALUES} values")
+        for kind, start in _SECTIONS.items():
+            if len(path) > len(start) and tuple(key.lower() for key in path[: len(start)]) == start:
+                name, *option = path[len(start) :]
+                found.setdefault(kind, {}).setdefault(name, {})[".".join(option).lower()] = value
+    if not found:
+        raise SpecError("data", "the file has none of http.middlewares, tcp.middlewares, tls.options and entryPoints")
+    return Definitions(found)
+
+
+def _parse(data: bytes) -> object:
+    # Few clusters have such a file.
+    from ruamel.yaml import YAML
+    from ruamel.yaml.error import YAMLError
+
+    try:
+        text = data.decode("utf-8-sig")
+        if re.search(r"^[^#\n]*\{\{", text, re.MULTILINE):
+            raise ValueError("templates ({{ … }}) are not supported")
+        if re.search(r"^\s*\[(http|tcp|tls|entryPoints)\b", text, re.MULTILINE | re.IGNORECASE):
+            return tomllib.loads(text)
+        if len(re.findall(r"<<\s*:", text)) > _DEEPEST:
+            raise ValueError(f"at most {_DEEPEST} merge keys are supported")
+        return YAML(typ="safe").load(text)
+    except (ValueError, TypeError, YAMLError, RecursionError) as error:
+        raise SpecError(
+            "data", f"the file of middlewares cannot be read: {' '.join(str(error).split())[:200]}"
+        ) from None
+
+
+def _values(node: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
+    if len(path) > _DEEPEST:
+        raise SpecError("data", f"the file of middlewares is nested more than {_DEEPEST} times")
+    if isinstance(node, dict) and node:
+        for key, value in node.items():
+            yield from _values(value, (*path, str(key)))
+    elif isinstance(node, list):
+        yield path, "".join(_text(item) + SEPARATOR for item in node)
+    else:
+        yield path, _text(node)
+
+
+def _text(value: object) -> str:
+    """An empty mapping switches its option on."""
+    if isinstance(value, dict | list):
+        return "true"
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value).strip()

@@ -1,0 +1,79 @@
+"""Which resolved route a request takes: the same choice as HAProxy's on the nodes (flota/door/lookup.py). Pure."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from urllib.parse import parse_qs
+
+from flota.v1.front_door import BY_SERVER_NAME
+from flota.v1.route_order import normal_path, rank, router_order
+from flota.v1.route_patterns import translate
+from flota.v1.routes_pb2 import HttpRoute, RouteCondition
+
+
+@dataclass(frozen=True)
+class Request:
+    """The host is in small letters and without a port, the path is normal, and so are the names of headers."""
+
+    secure: bool
+    host: str
+    path: str
+    query: str = ""
+    method: str = "GET"
+    headers: Mapping[str, str] = field(default_factory=dict)
+    # Its address, if known.
+    client: str = ""
+
+
+def route_for(request: Request, routes: Iterable[HttpRoute]) -> HttpRoute | None:
+    """None if no route matches. A router that is only for HTTPS matches over HTTP last: it redirects."""
+    there = [one for one in routes if not one.auth_only and has_host(one.host, request.host)]
+    web = [one for one in there if one.protocol not in BY_SERVER_NAME]
+    if request.secure and not any(one.host == request.host and one.resolution.https for one in web):
+        by_name = [one for one in there if one.protocol in BY_SERVER_NAME and one.resolution.https]
+        if by_name:
+            return max(sorted(by_name, key=router_order), key=rank)
+    own = [one for one in web if not one.HasField("router") and f"{request.path}/".startswith(_beginning(one))]
+    routers = [one for one in web if one.HasField("router")]
+    routers = [one for one in routers if all(_holds(each, request) != each.negated for each in one.router.conditions)]
+    usable = [one for one in routers if (one.resolution.https if request.secure else one.resolution.http)]
+    usable = usable or [one for one in routers if one.resolution.https]
+    return max((*own, *sorted(usable, key=router_order)[:1]), key=rank, default=None)
+
+
+def has_host(pattern: str, host: str) -> bool:
+    """Whether a route's host, a wildcard or none, covers `host`."""
+    return pattern in ("", host, f"*.{host.partition('.')[2]}")
+
+
+def _beginning(route: HttpRoute) -> str:
+    return f"{normal_path(route.path)}/"
+
+
+def _holds(condition: RouteCondition, request: Request) -> bool:
+    kind, value = condition.kind, condition.value
+    match kind:
+        case RouteCondition.KIND_HOST:
+            return has_host(value, request.host)
+        case RouteCondition.KIND_PATH:
+            return request.path == value
+        case RouteCondition.KIND_PATH_PREFIX:
+            return request.path.startswith(value)
+        case RouteCondition.KIND_METHOD:
+            return request.method == value
+        case RouteCondition.KIND_CLIENT:
+            return bool(request.client) and ipaddress.ip_address(request.client) in ipaddress.ip_network(value)
+        case RouteCondition.KIND_HOST_REGEX:
+            texts = [request.host]
+        case RouteCondition.KIND_PATH_REGEX:
+            texts = [request.path]
+        case RouteCondition.KIND_HEADER | RouteCondition.KIND_HEADER_REGEX:
+            texts = [text for name, text in request.headers.items() if name == condition.name.lower()]
+        case _:
+            texts = parse_qs(request.query, keep_blank_values=True).get(condition.name, [])
+    if kind in (RouteCondition.KIND_HEADER, RouteCondition.KIND_QUERY):
+        return value in texts
+    return any(re.search(translate(value).text, text) for text in texts)

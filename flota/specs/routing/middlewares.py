@@ -1,0 +1,280 @@
+"""Converts one of Traefik's middlewares to steps of a route (Traefik's reference of HTTP middlewares). Pure.
+
+An option that is not read here raises an error, which closes the route, unless it is known not to keep anybody out.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Callable, Iterator, Mapping
+
+from flota.specs.errors import BadValue
+from flota.specs.routing.definitions import SEPARATOR
+from flota.specs.rules import routes as rules
+from flota.specs.syntax.traefik import is_true, split_list
+from flota.specs.syntax.units import parse_duration
+from flota.v1.route_order import normal_escapes
+from flota.v1.route_patterns import LONGEST, literal, replacement_parts, translate
+from flota.v1.routes_pb2 import RouteStep
+
+# Middlewares and options that neither keep anybody out nor change where a request leads.
+_IGNORED = re.compile(
+    r"(circuitbreaker|contenttype|errors|retry|compress)(\..+)?|buffering\.(mem.+|maxresponsebodybytes|retryexpression)"
+    r"|forwardauth\.(tls\..+|headerfield|maxresponsebodysize)|ratelimit\.redis\..+|.+\.rejectstatuscode"
+    r"|headers\.(hostsproxyheaders|sslproxyheaders\..+|sslhost|sslforcehost|isdevelopment"
+    r"|accesscontrolalloworiginlistregex)"
+)
+_TEXT_HEADERS = {
+    "customframeoptionsvalue": "X-Frame-Options", "custombrowserxssvalue": "X-XSS-Protection",
+    "contentsecuritypolicy": "Content-Security-Policy", "publickey": "Public-Key-Pins",
+    "contentsecuritypolicyreportonly": "Content-Security-Policy-Report-Only", "referrerpolicy": "Referrer-Policy",
+    "permissionspolicy": "Permissions-Policy", "featurepolicy": "Feature-Policy",
+}  # fmt: skip
+_FLAG_HEADERS = {
+    "framedeny": ("X-Frame-Options", "DENY"), "contenttypenosniff": ("X-Content-Type-Options", "nosniff"),
+    "browserxssfilter": ("X-XSS-Protection", "1; mode=block"), "addvaryheader": ("", ""),
+    "accesscontrolallowcredentials": ("Access-Control-Allow-Credentials", "true"),
+}  # fmt: skip
+_MOST_PREFIXES = 50
+
+
+class Options:
+    """A middleware's options; each is read once, and `left` has the others."""
+
+    def __init__(self, said: Mapping[str, str], behind_proxy: bool) -> None:
+        kinds = {key.partition(".")[0] for key in said}
+        if len(kinds) != 1:
+            raise BadValue(", ".join(sorted(kinds)), "a middleware has one type")
+        self.kind = kinds.pop()
+        self.left = {key.partition(".")[2]: value for key, value in said.items() if "." in key}
+        self._behind_proxy = behind_proxy
+
+    def text(self, key: str) -> str:
+        """Empty if it is not given."""
+        return self.left.pop(key, "")
+
+    def flag(self, key: str) -> bool:
+        """False if it is not given."""
+        return is_true(self.text(key))
+
+    def number(self, key: str, most: int = (1 << 31) - 1) -> int:
+        """0 if it is not given. Raises BadValue."""
+        text = self.text(key) or "0"
+        if not re.fullmatch("[0-9]{1,19}", text) or int(text) > most:
+            raise BadValue(text, f"{key} needs a number up to {most}")
+        return int(text)
+
+    def items(self, key: str, needed: bool = False) -> list[str]:
+        """A list. Raises BadValue."""
+        text = self.text(key)
+        found = [one for one in text.split(SEPARATOR) if one] if text.endswith(SEPARATOR) else split_list(text)
+        if needed and not found:
+            raise BadValue(self.kind, f"{key} is missing")
+        return found
+
+    def below(self, key: str) -> dict[str, str]:
+        """A mapping."""
+        return {one[len(key) + 1 :]: self.left.pop(one) for one in list(self.left) if one.startswith(f"{key}.")}
+
+    def client_strategy(self, key: str) -> None:
+        """The front door finds the client behind trusted proxies by itself. Raises BadValue if there are none."""
+        strategy = self.below(key)
+        if other := strategy.keys() - {"depth", "excludedips"}:
+            raise BadValue(f"{key}.{min(other)}", "this option is not supported")
+        if set(strategy.values()) - {"0", ""} and not self._behind_proxy:
+            raise BadValue(key, "it needs `flota swarm update --trusted-proxy`")
+
+
+def steps_of(options: Options, ignored: list[str]) -> list[RouteStep]:
+    """Adds options without effect to `ignored`. Raises ValueError (BadValue, BadPattern, SpecError)."""
+    reader = _READERS.get(options.kind)
+    if reader is None and not _IGNORED.fullmatch(options.kind):
+        raise BadValue(options.kind, "this type is not supported")
+    if reader is None:
+        ignored.append(options.kind)
+        return []
+    steps = list(reader(options))
+    for key in sorted(options.left):
+        if not _IGNORED.fullmatch(f"{options.kind}.{key}"):
+            raise BadValue(f"{options.kind}.{key}", "this option is not supported")
+        ignored.append(f"{options.kind}.{key}")
+    return steps
+
+
+def _allow(options: Options) -> Iterator[RouteStep]:
+    networks = [str(ipaddress.ip_network(one, strict=False)) for one in options.items("sourcerange", needed=True)]
+    rules.check_networks("", "sourceRange", networks)
+    options.client_strategy("ipstrategy")
+    yield RouteStep(allow=RouteStep.Texts(values=networks))
+
+
+def _password(options: Options) -> Iterator[RouteStep]:
+    file = options.text("usersfile")
+    step = RouteStep.Password(
+        users=options.items("users", needed=not file),
+        users_secret=file.rpartition("/")[2],
+        realm=options.text("realm"),
+        remove_header=options.flag("removeheader"),
+        user_header=options.text("headerfield"),
+    )
+    rules.check_users(step.users, "basicAuth")
+    rules.check_headers("", "basicAuth", {step.user_header or "realm": step.realm})
+    yield RouteStep(password=step)
+
+
+def _auth(options: Options) -> Iterator[RouteStep]:
+    step = RouteStep.Auth(
+        url=options.text("address"),
+        response_headers=options.items("authresponseheaders"),
+        request_headers=options.items("authrequestheaders"),
+        cookies=options.items("addauthcookiestoresponse"),
+        sign_in=options.text("authsigninurl"),
+        keep_method=options.flag("preserverequestmethod"),
+    )
+    rules.check_url("", "address", step.url)
+    if step.sign_in:
+        rules.check_url("", "authSigninURL", step.sign_in)
+    for names in (step.response_headers, step.request_headers, [name.replace(".", "_") for name in step.cookies]):
+        rules.check_header_names("", "forwardAuth", names)
+    if pattern := options.text("authresponseheadersregex"):
+        prefix = re.fullmatch(r"(?:\(\?i\))?\^([\w-]{1,128})(?:\.\*\$?)?", pattern, re.ASCII)
+        if prefix is None:
+            raise BadValue(pattern, "authResponseHeadersRegex can only be a prefix such as ^X-Auth-")
+        step.response_headers.append(f"{prefix[1]}*")
+    # The front door has replaced the forwarded headers of clients, and passes redirects on as they are.
+    options.text("trustforwardheader")
+    options.text("preservelocationheader")
+    if options.flag("forwardbody"):
+        raise BadValue("forwardBody", "this option is not supported")
+    options.text("maxbodysize")
+    yield RouteStep(auth=step)
+
+
+def _rate(options: Options) -> Iterator[RouteStep]:
+    average, burst, period = options.number("average"), options.number("burst"), options.text("period") or "1"
+    seconds = int(period[:9]) if period.isdecimal() else parse_duration(period) / 1e9
+    if seconds < 0:
+        raise BadValue(period, "the period is negative")
+    header = options.text("sourcecriterion.requestheadername")
+    header = "host" if options.flag("sourcecriterion.requesthost") else header
+    rules.check_header_names("", "rateLimit", [header or "host"])
+    options.client_strategy("sourcecriterion.ipstrategy")
+    if average:
+        yield RouteStep(rate=RouteStep.Rate(per_second=average / (seconds or 1), burst=max(burst, 1), header=header))
+
+
+def _in_flight(options: Options) -> Iterator[RouteStep]:
+    options.text("sourcecriterion.requesthost")
+    if amount := options.number("amount"):
+        yield RouteStep(max_in_flight=amount)
+
+
+def _buffering(options: Options) -> Iterator[RouteStep]:
+    if size := options.number("maxrequestbodybytes", rules.MOST_BODY_BYTES):
+        yield RouteStep(max_body_bytes=size)
+
+
+def _redirect_scheme(options: Options) -> Iterator[RouteStep]:
+    scheme, port, permanent = options.text("scheme"), options.text("port"), options.flag("permanent")
+    if scheme not in ("http", "https") or not re.fullmatch("[0-9]{0,5}", port):
+        raise BadValue(f"{scheme}:{port}", "the scheme http or https is needed, and a port or none")
+    port = "" if (scheme, port) in (("http", "80"), ("https", "443")) else port and f":{port}"
+    if (scheme, port) == ("https", ""):
+        yield RouteStep(to_https=permanent)
+    else:
+        yield RouteStep(redirect=_replace(r"^https?://([^/:]*)(?::\d+)?", f"{scheme}://${{1}}{port}", permanent))
+
+
+def _redirect_regex(options: Options) -> Iterator[RouteStep]:
+    yield RouteStep(redirect=_replace(options.text("regex"), options.text("replacement"), options.flag("permanent")))
+
+
+def _replace(pattern: str, replacement: str, permanent: bool = False, former: str = "") -> RouteStep.Replace:
+    if not pattern or len(replacement) > LONGEST or not re.fullmatch("[ -~]*", replacement):
+        raise BadValue(replacement[:100], f"a regex is needed, and a replacement of up to {LONGEST} ASCII characters")
+    replacement_parts(translate(pattern), replacement)
+    replacement = replacement.strip().replace(" ", "%20")
+    return RouteStep.Replace(pattern=pattern, replacement=replacement, permanent=permanent, former_header=former)
+
+
+def _add_prefix(options: Options) -> Iterator[RouteStep]:
+    prefix = normal_escapes(options.items("prefix", needed=True)[0])
+    yield RouteStep(rewrite=_replace("^", prefix.replace("$", "$$")))
+
+
+def _replace_path(options: Options) -> Iterator[RouteStep]:
+    path = normal_escapes(options.text("path")).replace("$", "$$")
+    yield RouteStep(rewrite=_replace("^.*", path, former="X-Replaced-Path"))
+
+
+def _replace_path_regex(options: Options) -> Iterator[RouteStep]:
+    pattern, replacement = options.text("regex").strip(), options.text("replacement")
+    yield RouteStep(rewrite=_replace(pattern, replacement.replace("?", "%3F"), former="X-Replaced-Path"))
+
+
+def _strip(options: Options) -> Iterator[RouteStep]:
+    options.text("forceslash")
+    if options.kind == "stripprefix":
+        patterns = [literal(normal_escapes(prefix)) for prefix in options.items("prefixes", needed=True)]
+    else:
+        patterns = options.items("regex", needed=True)
+    if len(patterns) > _MOST_PREFIXES:
+        raise BadValue(len(patterns), f"at most {_MOST_PREFIXES} prefixes are allowed")
+    for pattern in patterns:
+        replacement_parts(translate(pattern), "")
+    yield RouteStep(strip=RouteStep.Texts(values=patterns))
+
+
+def _compress(options: Options) -> Iterator[RouteStep]:
+    yield RouteStep(compress=True)
+
+
+def _headers(options: Options) -> Iterator[RouteStep]:
+    if hosts := [host.lower() for host in options.items("allowedhosts")]:
+        if not all(re.fullmatch(r"[\w.*:\[\]-]{1,260}", host, re.ASCII) for host in hosts):
+            raise BadValue(", ".join(hosts)[:100], "allowedHosts needs names of hosts")
+        yield RouteStep(hosts=RouteStep.Texts(values=hosts))
+    permanent, temporary = options.flag("sslredirect"), options.flag("ssltemporaryredirect")
+    if permanent or temporary:
+        yield RouteStep(to_https=not temporary)
+    step = RouteStep.Headers(request=options.below("customrequestheaders"))
+    step.response.update(options.below("customresponseheaders"))
+    step.response.update(dict(header for key, header in _FLAG_HEADERS.items() if options.flag(key) and header[0]))
+    step.response.update({name: value for key, name in _TEXT_HEADERS.items() if (value := options.text(key))})
+    if exposed := options.items("accesscontrolexposeheaders"):
+        step.response["Access-Control-Expose-Headers"] = ",".join(exposed)
+    more = "; includeSubDomains" * options.flag("stsincludesubdomains") + "; preload" * options.flag("stspreload")
+    where = step.response if options.flag("forcestsheader") else step.secure_response
+    if seconds := options.number("stsseconds", 1 << 40):
+        where["Strict-Transport-Security"] = f"max-age={seconds}{more}"
+    yield from _cors(options, step.response.get("Access-Control-Allow-Credentials", ""))
+    for headers in (step.request, step.response):
+        rules.check_headers("", "headers", headers)
+    if step.ByteSize():
+        yield RouteStep(headers=step)
+
+
+def _cors(options: Options, credentials: str) -> Iterator[RouteStep]:
+    origins = options.items("accesscontrolalloworiginlist")
+    said = {
+        "Access-Control-Allow-Methods": ",".join(options.items("accesscontrolallowmethods")),
+        "Access-Control-Allow-Headers": ",".join(options.items("accesscontrolallowheaders")),
+        "Access-Control-Allow-Credentials": credentials,
+        "Access-Control-Max-Age": str(options.number("accesscontrolmaxage") or ""),
+    }
+    headers = {name: value for name, value in said.items() if value}
+    rules.check_headers("", "headers", headers)
+    if not all(re.fullmatch(r"[\w.*:/\[\]-]{1,300}", origin, re.ASCII) for origin in origins):
+        raise BadValue(", ".join(origins)[:100], "accessControlAllowOriginList needs origins")
+    if origins or headers:
+        yield RouteStep(cors=RouteStep.Cors(origins=origins, preflight_headers=headers))
+
+
+_READERS: dict[str, Callable[[Options], Iterator[RouteStep]]] = {
+    "ipallowlist": _allow, "ipwhitelist": _allow, "basicauth": _password, "forwardauth": _auth, "ratelimit": _rate,
+    "inflightreq": _in_flight, "buffering": _buffering, "redirectscheme": _redirect_scheme,
+    "redirectregex": _redirect_regex, "addprefix": _add_prefix, "replacepath": _replace_path,
+    "replacepathregex": _replace_path_regex, "stripprefix": _strip, "stripprefixregex": _strip, "compress": _compress,
+    "headers": _headers,
+}  # fmt: skip

@@ -1,0 +1,212 @@
+"""Gives a service's routes their resolutions. Pure.
+
+What cannot be looked up or honoured closes the route: it keeps matching its requests, and answers them with 403.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from flota.specs.errors import BadValue
+from flota.specs.routing.catalog import Catalog, Source
+from flota.specs.routing.middlewares import Options, steps_of
+from flota.specs.rules.routes import header_bytes
+from flota.specs.syntax.traefik import left_to
+from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, MOST_HEADER_BYTES, PURPOSE, title_of
+from flota.v1.objects_pb2 import Service
+from flota.v1.route_order import GUARDS, own_steps
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
+
+# Entry points may have any name; these usually mean ports 80 and 443. A config of middlewares can name others.
+_HTTP = re.compile(r"(web|http)([-_]?(80|insecure|plain))?|insecure", re.IGNORECASE)
+_HTTPS = re.compile(r"(web|http)[-_]?(secured?|ssl|tls|https|443)|https|secure|webs", re.IGNORECASE)
+_MOST_STEPS, _DEEPEST_CHAIN = 50, 8
+_NOOP = "noop@internal"
+_NO_FILE = f"no config with the label {PURPOSE}={MIDDLEWARES} defines it"
+
+
+def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
+    """Copies of the routes that the front door answers."""
+    source = Source.of(service.id, service.spec.annotations)
+    routes = []
+    for stored in service.spec.routes:
+        if stored.HasField("router") and catalog.proxy:
+            continue
+        route = HttpRoute()
+        route.CopyFrom(stored)
+        _Resolver(route, source, catalog).run()
+        routes.append(route)
+    _compare_routers([route for route in routes if route.HasField("router")])
+    return routes
+
+
+def route_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catalog) -> list[str]:
+    """What users should know of the service's resolved `routes`."""
+    lines = [left_to(catalog.proxy)] if len(routes) < len(service.spec.routes) else []
+    for route in routes:
+        if route.resolution.closed:
+            lines.append(f"route {title_of(route)} is closed (403): {route.resolution.closed}")
+        lines += route.resolution.notes
+    return list(dict.fromkeys(lines))
+
+
+def asks_a_service(routes: Iterable[HttpRoute]) -> bool:
+    """Whether the resolved routes depend on which services can be asked."""
+    return any(one.resolution.closed or any(step.HasField("auth") for step in one.resolution.steps) for one in routes)
+
+
+class _Resolver:
+    """Fills in one route's resolution."""
+
+    def __init__(self, route: HttpRoute, source: Source, catalog: Catalog) -> None:
+        self._route, self._source, self._catalog = route, source, catalog
+        self._result: Resolution = route.resolution
+        self._kind = "tcp" if route.protocol in BY_SERVER_NAME else "http"
+        self._seen = 0
+
+    def run(self) -> None:
+        route, result = self._route, self._result
+        result.http = result.https = True
+        try:
+            if route.HasField("router"):
+                self._router()
+            result.steps.extend(own_steps(route))
+            for step in result.steps:
+                if step.HasField("auth"):
+                    self._catalog.locate(self._source, step.auth)
+            self._check_size()
+        except BadValue as error:
+            result.closed = str(error)
+            del result.steps[:]
+
+    def _check_size(self) -> None:
+        all_headers = [step.headers for step in self._result.steps]
+        sizes = header_bytes(one.request for one in all_headers), header_bytes(one.response for one in all_headers)
+        if self._route.HasField("router") and max(sizes) > MOST_HEADER_BYTES:
+            raise BadValue(max(sizes), f"its headers may have {MOST_HEADER_BYTES} bytes together")
+
+    def _router(self) -> None:
+        router = self._route.router
+        first = self._entry_points()
+        if router.closed:
+            raise _Closed(router.closed)
+        if self._result.https and self._route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH:
+            self._tls_options(router.tls_options)
+        for reference in (*first, *router.middlewares):
+            self._middleware(reference, "", 0)
+        if self._kind == "tcp" and any(not step.HasField("allow") for step in self._result.steps):
+            raise _Closed("a TCP router can only have ipAllowList")
+
+    def _entry_points(self) -> list[str]:
+        """Set the ports; returns the middlewares of the entry points. As is usual, port 443 has TLS for all routers."""
+        router, result = self._route.router, self._result
+        ports: dict[str, int] = {}
+        middlewares: list[str] = []
+        for name in router.entry_points or ("web", "websecure"):
+            said = self._catalog.in_file(self._source, "entry point", name) or {}
+            usual = ":80" if _HTTP.fullmatch(name) else ":443" if _HTTPS.fullmatch(name) else ""
+            # One on a single address is not for everybody.
+            address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:(80|443)(?:/tcp)?", said.get("address", usual))
+            ports[name] = int(address[1]) if address else 0
+            middlewares += said.get("http.middlewares", "").replace(",", " ").split() if address else ()
+        others = ", ".join(name for name, port in ports.items() if not port)
+        if not any(ports.values()):
+            raise _Closed(f"its entry point {others} is not known as port 80 or 443")
+        if others:
+            result.notes.append(f"router {router.name} does not answer on its entry point {others}")
+        result.http, result.https = 80 in ports.values() and not router.tls, 443 in ports.values()
+        if not result.http and not result.https:
+            result.notes.append(f"router {router.name} gets no request: it needs TLS, and has only port 80")
+        return list(dict.fromkeys(middlewares)) if self._kind == "http" else []
+
+    def _tls_options(self, reference: str) -> None:
+        name = reference.partition("@")[0] or "default"
+        options = self._catalog.in_file(self._source, "tls", name)
+        if options is None and name != "default":
+            raise BadValue(f"tls.options={reference}", _NO_FILE)
+        options = options or {}
+        if (
+            options.get("clientauth.clientauthtype", "NoClientCert") != "NoClientCert"
+            or "clientauth.cafiles" in options
+        ):
+            raise BadValue(f"tls.options={name}", "client certificates are not supported")
+        if options.get("minversion") == "VersionTLS13":
+            self._result.steps.add(name=name, modern_tls=True)
+        if ignored := sorted(options.keys() - {"", "minversion", "snistrict", "clientauth.clientauthtype"}):
+            self._result.notes.append(f"TLS options {name}: {', '.join(ignored)} has no meaning here")
+
+    def _middleware(self, reference: str, provider: str, depth: int) -> None:
+        """Add a middleware's steps. A name without a provider is of the same one as the chain that has it."""
+        self._seen += 1
+        if depth > _DEEPEST_CHAIN or self._seen > _MOST_STEPS:
+            raise BadValue(reference, f"chains may be {_DEEPEST_CHAIN} deep, and have {_MOST_STEPS} middlewares")
+        if reference == _NOOP:
+            # Nobody gets further.
+            self._result.steps.add(name=reference).allow.SetInParent()
+            return
+        name, _, said = reference.partition("@")
+        provider = said or provider
+        if provider == "file":
+            found = self._catalog.in_file(self._source, self._kind, name)
+        elif provider in ("", "docker", "swarm"):
+            found = self._catalog.in_labels(self._source, self._kind, name)
+        else:
+            raise BadValue(reference, "middlewares come from labels, or from a config (@file)")
+        if found is None:
+            raise BadValue(f"{name}@file", _NO_FILE)
+        ignored: list[str] = []
+        try:
+            options = Options(found, bool(self._catalog.trusted_proxies))
+            chained = options.items("middlewares", needed=True) if options.kind == "chain" else []
+            steps = [] if chained else steps_of(options, ignored)
+            for step in steps:
+                step.name = reference
+                if step.password.users_secret:
+                    step.password.users_secret = self._catalog.users_secret(self._source, step.password.users_secret)
+        except ValueError as error:
+            raise _Closed(f"middleware {reference}: {error}") from None
+        self._result.steps.extend(steps)
+        self._result.notes.extend(f"middleware {reference}: {option} has no meaning here" for option in ignored)
+        for inner in chained:
+            self._middleware(inner, provider, depth + 1)
+
+
+class _Closed(BadValue):
+    """A reason that is a whole sentence."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__("", why)
+        self.args = (why,)
+
+
+def _compare_routers(routes: Sequence[HttpRoute]) -> None:
+    """Adjust the routers of one service that are each other's twins on different entry points."""
+    secure: dict[str, list[HttpRoute]] = {}
+    for route in routes:
+        if route.resolution.https:
+            secure.setdefault(route.host, []).append(route)
+    for route in routes:
+        result, twins = route.resolution, secure.get(route.host, ())
+        if result.closed.startswith("its entry point"):
+            # A second way in, as for a VPN: port 443 belongs to the router that names it.
+            public = (one for one in twins if one.router.entry_points and not one.resolution.closed)
+            if any(one.router.conditions == route.router.conditions for one in public):
+                result.notes.append(f"router {route.router.name} gets no request: {result.closed}")
+                result.http, result.https, result.closed = False, False, ""
+        elif result.http and not result.closed and not _redirects(result):
+            # Such a router usually relies on a redirect in Traefik's own settings, which labels do not show.
+            own = set(_guards(result))
+            if any(set(_guards(one.resolution)) - own for one in twins if not one.resolution.http):
+                result.steps.insert(0, RouteStep(to_https=True))
+                result.notes.append(f"router {route.router.name} redirects to HTTPS, where its host has a guard")
+
+
+def _redirects(result: Resolution) -> bool:
+    return any(step.HasField("to_https") for step in result.steps)
+
+
+def _guards(result: Resolution) -> Iterator[str]:
+    if result.closed:
+        yield result.closed
+    yield from (step.name for step in result.steps if step.WhichOneof("kind") in GUARDS - {"modern_tls"})

@@ -1,0 +1,102 @@
+"""What managers, nodes and `flota route explain` share about a resolved route: its steps, and its rank. Pure."""
+
+import re
+from urllib.parse import quote
+
+from flota.v1.front_door import allowed_of, place_of
+from flota.v1.route_patterns import literal
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
+
+# Steps that keep visitors out.
+GUARDS = frozenset({"allow", "password", "auth", "hosts", "modern_tls"})
+# Steps that refuse what is too much.
+LIMITS = frozenset({"rate", "max_body_bytes", "max_in_flight"})
+# In which Authelia, Authentik and oauth2-proxy name the user.
+IDENTITY_HEADERS = (
+    "Remote-User", "Remote-Groups", "Remote-Name", "Remote-Email", "X-Authentik-*", "X-Auth-Request-*",
+    "X-Forwarded-User",
+)  # fmt: skip
+_ESCAPE = re.compile(r"%[0-9A-Fa-f]{2}")
+_UNRESERVED = re.compile(r"[A-Za-z0-9._~-]")
+
+
+def resolution_of(route: HttpRoute) -> Resolution:
+    """That of the managers. Those of earlier releases send none, and know only the route's own options."""
+    if route.HasField("resolution"):
+        return route.resolution
+    if route.HasField("router") or route.auth:
+        return Resolution(closed="it needs managers of this release", http=True, https=True)
+    return Resolution(http=True, https=True, steps=own_steps(route))
+
+
+def own_steps(route: HttpRoute) -> list[RouteStep]:
+    """A route's options as steps. Where `auth` leads is still to be looked up."""
+    steps = []
+    if allowed := allowed_of(route):
+        steps.append(RouteStep(allow=RouteStep.Texts(values=allowed)))
+    if route.max_requests:
+        # Without a burst HAProxy counts by itself, which is quicker.
+        steps.append(RouteStep(rate=RouteStep.Rate(per_second=route.max_requests, burst=route.burst)))
+    if route.max_body_bytes:
+        steps.append(RouteStep(max_body_bytes=route.max_body_bytes))
+    if route.users or route.users_secret:
+        steps.append(RouteStep(password=RouteStep.Password(users=route.users, users_secret=route.users_secret)))
+    if route.auth:
+        headers = route.auth_headers or IDENTITY_HEADERS
+        auth = RouteStep.Auth(url=route.auth, response_headers=headers, sign_in=route.sign_in, cookies=["*"])
+        steps.append(RouteStep(auth=auth))
+    path = literal(normal_path(route.path))
+    if route.redirect:
+        target = route.redirect.rstrip("/").replace("$", "$$")
+        whole = target if "://" in target else f"${{1}}://{target}"
+        redirect = RouteStep.Replace(pattern=f"^(https?)://[^/]*{path}", replacement=whole, permanent=True)
+        steps.append(RouteStep(redirect=redirect))
+    if route.strip_path:
+        steps.append(RouteStep(strip=RouteStep.Texts(values=[path])))
+    if route.rewrite:
+        new = route.rewrite.rstrip("/").replace("$", "$$")
+        steps.append(RouteStep(rewrite=RouteStep.Replace(pattern=f"^{path}", replacement=new)))
+    if route.request_headers or route.response_headers:
+        headers_step = RouteStep.Headers(request=route.request_headers, response=route.response_headers)
+        steps.append(RouteStep(headers=headers_step))
+    if route.compress:
+        steps.append(RouteStep(compress=True))
+    return steps
+
+
+def is_guarded(route: HttpRoute, kinds: frozenset[str] = GUARDS) -> bool:
+    """Whether the route refuses some of its requests."""
+    resolution = resolution_of(route)
+    return bool(resolution.closed) or any(step.WhichOneof("kind") in kinds for step in resolution.steps)
+
+
+def router_order(route: HttpRoute) -> tuple[int, bool, bool, str, str]:
+    """Routers are tried in this order. Traefik leaves equal priorities to chance; here the stricter router wins."""
+    is_open = not resolution_of(route).closed
+    return -route.router.priority, is_open, not is_guarded(route), route.router.name, place_of(route)
+
+
+def rank(route: HttpRoute) -> int:
+    """Of the best router and the best other route for a request the higher one wins; if equal, not the router."""
+    return (0 if not route.host else 1 if route.host.startswith("*") else 2) * 10_000 + len(route.path)
+
+
+def normal_escapes(path: str) -> str:
+    """A path, or its beginning, with the one spelling of each character (RFC 3986, 6.2.2.1 and 6.2.2.2)."""
+
+    def normal(found: re.Match[str]) -> str:
+        character = chr(int(found[0][1:], 16))
+        return character if _UNRESERVED.fullmatch(character) else found[0].upper()
+
+    return _ESCAPE.sub(normal, quote(path, safe="/%:@!$&'()*+,;=[]"))
+
+
+def normal_path(path: str) -> str:
+    """As the front door routes it: also without dot segments and doubled slashes."""
+    kept: list[str] = []
+    for segment in normal_escapes(path).split("/"):
+        if segment == "..":
+            del kept[-1:]
+        elif segment not in ("", "."):
+            kept.append(segment)
+    return path and "/" + "/".join(kept) + ("/" if kept and path.endswith("/") else "")

@@ -1,0 +1,193 @@
+"""The same labels and requests go to the front door and to a real Traefik, which reads them from Docker's API.
+
+They must agree on who gets in, and where a request leads. docs/traefik.md names the intended differences, in each of
+which flota serves less; the test counts them.
+"""
+
+import http.server
+import json
+import subprocess
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import chain
+from pathlib import Path
+
+import pytest
+
+from flota.cli.output.routes import request_of
+from flota.specs.routing.matching import route_for
+from flota.v1.routes_pb2 import HttpRoute
+from tests.cluster.door.label_sets import LabelSet, label_set
+from tests.cluster.door.loopback import Answer, Door, Visitor, free_ports, service, serving, state_of
+from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
+
+pytestmark = pytest.mark.needs("traefik")
+SETS_AT_ONCE, VISITORS = 100, 6
+LISTS = ("users", "sourcerange", "prefixes", "middlewares", "authResponseHeaders")
+
+
+@contextmanager
+def docker_api(services: dict[str, dict[str, str]]) -> Iterator[int]:
+    """As much of Docker as Traefik needs to find containers on loopback with these labels."""
+    ended = threading.Event()
+
+    class Docker(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            *_, name, last = self.path.partition("?")[0].split("/")
+            answer: object = {"ApiVersion": "1.44", "Version": "25.0.0"}
+            if (name, last) == ("containers", "json"):
+                answer = [{"Id": one} for one in services]
+            elif last == "json":
+                answer = {
+                    "Id": name, "Name": f"/{name}", "State": {"Running": True, "Status": "running"},
+                    "Config": {"Labels": services[name]}, "HostConfig": {"NetworkMode": "net"},
+                    "NetworkSettings": {"Networks": {"net": {"IPAddress": "127.0.0.1"}}},
+                }  # fmt: skip
+            self.send_response(200)
+            self.send_header("Api-Version", "1.44")
+            self.end_headers()
+            if last == "events":
+                ended.wait()
+            elif self.command == "GET":
+                self.wfile.write(json.dumps(answer).encode())
+
+        do_HEAD = do_GET
+
+        def log_message(self, format: str, *args: object) -> None: ...
+
+    with serving(Docker) as port:
+        yield port
+        ended.set()
+
+
+def file_of(sets: list[LabelSet]) -> bytes:
+    """The middlewares called @file, in YAML's subset JSON."""
+    middlewares: dict = {"unused": {"compress": {}}}
+    for name, options in (item for one in sets for item in one.file.items()):
+        for key, value in options.items():
+            *outer, last = [name, *key.split(".")]
+            inner = middlewares
+            for part in outer:
+                inner = inner.setdefault(part, {})
+            is_list = last in LISTS or key == "stripprefixregex.regex"
+            inner[last] = value.split(",") if is_list else {} if last == "compress" else value
+    return json.dumps({"http": {"middlewares": middlewares}}, indent=0).encode()
+
+
+@contextmanager
+def traefik(directory: Path, services: dict[str, dict[str, str]], file: bytes) -> Iterator[Visitor]:
+    (directory / "file.yml").write_bytes(file)
+    # It answers once both providers have been read.
+    ready = {
+        "traefik.http.routers.ready.rule": "Host(`ready`)",
+        "traefik.http.routers.ready.middlewares": "unused@file",
+        "traefik.http.routers.ready.service": "noop@internal",
+        "traefik.http.services.ready.loadbalancer.server.port": "1",
+    }
+    visitor = Visitor(*free_ports(2))
+
+    def is_ready() -> bool:
+        with suppress(OSError):
+            return visitor.ask("ready").status == visitor.ask("https://ready").status == 418
+        return False
+
+    with docker_api(services | {"ready": ready}) as api, open(directory / "traefik.log", "wb") as log:
+        command = [
+            TOOLS["traefik"], "--global.checknewversion=false", "--global.sendanonymoususage=false",
+            f"--entrypoints.web.address=127.0.0.1:{visitor.ports[False]}",
+            f"--entrypoints.websecure.address=127.0.0.1:{visitor.ports[True]}", "--entrypoints.websecure.http.tls=true",
+            f"--providers.docker.endpoint=tcp://127.0.0.1:{api}", f"--providers.file.filename={directory}/file.yml",
+            "--providers.providersthrottleduration=10ms",
+        ]  # fmt: skip
+        process = subprocess.Popen(command, stdout=log, stderr=log, env={})
+        try:
+            wait_until(is_ready, "Traefik has read the labels")
+            yield visitor
+        finally:
+            visitor.close()
+            process.kill()
+            process.wait()
+
+
+def outcome(answer: Answer) -> tuple:
+    if answer.status == 200:
+        return 200, *(answer.seen.get(key) for key in ("port", "target", "remote-user", "authorization"))
+    # Hosts may differ in case.
+    return answer.status, answer.headers.get("location", "").lower()
+
+
+def intended(route: HttpRoute | None, url: str, ours: Answer, theirs: Answer) -> str:
+    """The name of a difference that docs/traefik.md has."""
+    if route is None:
+        return ""
+    if route.resolution.closed:
+        return "closed" if ours.status == 403 and "missing" in route.resolution.closed else ""
+    if ours.status == 400 and any(
+        step.HasField("strip") or step.HasField("rewrite") for step in route.resolution.steps
+    ):
+        return "a dot segment after a rewrite" if b"/." in theirs.body else ""
+    if not url.startswith("http:") or not ours.headers.get("location", "").startswith("https:"):
+        return ""
+    if not route.resolution.http and theirs.status == 404:
+        return "only HTTPS"
+    return "a guard on HTTPS" if any("redirects to HTTPS" in note for note in route.resolution.notes) else ""
+
+
+def judge(one: LabelSet, routes: list[HttpRoute], door: Visitor, real: Visitor) -> Iterator[str]:
+    """For each request the status that both give, the name of an intended difference, or a line about another one."""
+    for request in one.requests:
+        ours, theirs = door.ask(**request), real.ask(**request)
+        headers = [f"x-kind:{request['x_kind']}"] if "x_kind" in request else []
+        route = route_for(request_of(request["url"], request["method"], headers, request["source"]), routes)
+        if (route is None) != (ours.status == 404) or (ours.status == 200 and ours.seen["port"] != route.port):
+            yield f"! `route explain` differs: {request}: flota {outcome(ours)}"
+        elif outcome(ours) == outcome(theirs):
+            yield str(ours.status)
+        else:
+            difference = f"! {request}: flota {outcome(ours)}, Traefik {outcome(theirs)}"
+            yield intended(route, request["url"], ours, theirs) or difference
+
+
+def compare(front: Door, directory: Path, seeds: range) -> Counter[str]:
+    with ExitStack() as stack:
+        login, *ports = (stack.enter_context(serving()) for _ in range(4))
+        sets = [label_set(seed, ports, login) for seed in seeds]
+        labels = {name: said for one in sets for name, said in one.services.items()}
+        services = [service("localhost", "@auth"), *(service(name, labels=said) for name, said in labels.items())]
+        state = state_of(services, file_of(sets))
+        front.serve(state)
+        real = stack.enter_context(traefik(directory, labels, file_of(sets)))
+
+        def visit(some: list[LabelSet]) -> list[str]:
+            verdicts: list[str] = []
+            with closing(Visitor(*front.ports.values())) as ours, closing(Visitor(*real.ports.values())) as theirs:
+                for one in some:
+                    routes = [target.route for target in state.targets if target.service in one.services]
+                    verdicts += judge(one, routes, ours, theirs)
+            return verdicts
+
+        with ThreadPoolExecutor(VISITORS) as pool:
+            return Counter(chain.from_iterable(pool.map(visit, (sets[n::VISITORS] for n in range(VISITORS)))))
+
+
+def differences(counts: Counter[str]) -> str:
+    return "\n".join(line for line in counts if line.startswith("!"))
+
+
+def test_who_gets_in_and_where_requests_lead(front: Door, tmp_path: Path) -> None:
+    counts = compare(front, tmp_path, range(30))
+    assert not differences(counts), differences(counts)
+    assert all(counts[status] > 5 for status in ("200", "302", "401", "403", "404")), counts
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("haproxy", ["haproxy"], indirect=True)
+@pytest.mark.parametrize("first", range(0, 2000, SETS_AT_ONCE))
+def test_two_thousand_sets(front: Door, tmp_path: Path, first: int) -> None:
+    counts = compare(front, tmp_path, range(first, first + SETS_AT_ONCE))
+    print(dict(counts))
+    assert not differences(counts), differences(counts)
