@@ -162,7 +162,7 @@ ROWS = (
     Row("internal errors in the nodes' logs", lambda record: record.defects),
     Row("anything left over", lambda record: record.leftovers),
 )
-_MOST_SHOWN = 15
+_MOST_SHOWN = 5
 
 
 def report(record):

@@ -123,7 +123,6 @@ class Storm:
         for workload in WORKLOADS.values():
             self.create(workload)
         self._wait_until_whole()
-        self.wait(lambda: all(map(_serves, self.lab.nodes.values())), "every node answers requests")
         if self.record.unrecovered:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
         self.record.began = now()
@@ -166,6 +165,7 @@ class Storm:
                 return versions == [version] * count and self.swarm.running(name, self._manager()).total() == count
 
             self.wait(is_whole, f"{workload.name} has exactly {count} containers, of {version}", step=1.0)
+        self.wait(lambda: all(map(_serves, self.lab.nodes.values())), "every node answers requests")
         since = now()
         self.wait(lambda: max(self._acknowledged().values(), default=0) > since, "the database takes rows")
 
