@@ -2,23 +2,18 @@
 
 import asyncio
 import re
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
-from google.protobuf.message import DecodeError
-
 from flota.manager.store import Store
+from flota.stacks import records
 from flota.v1.image_references import ImageReference
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.stack_pb2 import StackRevision
 from flota.v1.stack_records import RECORD
 from flota.v1.types_pb2 import Mount
 
 # An image's id, or the beginning of one.
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{1,64})")
-# Bytes of an unpacked revision.
-_LARGEST = 64 << 20
 
 
 class NeededImages:
@@ -34,7 +29,8 @@ class NeededImages:
         store = self._store
         specs = [spec for service in store.services for spec in (service.spec, service.previous_spec)]
         specs += [revision.spec for history in store.histories for revision in history.revisions]
-        packed = [one.spec.data for one in store.configs if one.spec.annotations.labels.get(RECORD) == "revision"]
+        packed = [one.spec.data for one in store.configs if one.spec.annotations.labels.get(RECORD) == records.REVISION]
+        packed += [one.content for one in store.stack_revisions]
         # Stored messages never change, so a thread may read them.
         return await asyncio.to_thread(self._among, references, specs, packed)
 
@@ -52,10 +48,8 @@ class NeededImages:
 
 
 def _of_revision(data: bytes) -> frozenset[str]:
-    try:
-        return frozenset(_images(StackRevision.FromString(zlib.decompressobj().decompress(data, _LARGEST)).services))
-    except (zlib.error, DecodeError):
-        return frozenset()
+    revision = records.unpack(data)
+    return frozenset(_images(revision.services if revision is not None else ()))
 
 
 def _images(specs: Iterable[ServiceSpec]) -> Iterator[str]:
