@@ -117,7 +117,9 @@ class Manager:
         self._node_calls = NodeCalls(self.store)
         self._audit = Audit(self.store, clock)
         registry = WorkerRegistry(self._node_calls, config.node_id)
-        self._operations = Operations(self.store, clock, rng, registry, self._audit)
+        self._operations = Operations(
+            self.store, clock, rng, registry, self._audit, lambda: [member.address for member in self._members()]
+        )
         self._control = Control(
             self.store,
             clock,

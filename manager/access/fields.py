@@ -40,7 +40,8 @@ OPERATING = _names(
 )
 ORDINARY = _names(
     {
-        "ServiceSpec": "annotations task endpoint depends_on balance",
+        "ServiceSpec": "annotations task endpoint depends_on balance lost_after",
+        "LostAfter": "duration never",
         "Dependency": "service condition",
         "TaskSpec": "container resources placement",
         "ContainerSpec": """

@@ -5,7 +5,15 @@ Only what a change adds is checked. What the service has already was given by so
 
 from collections.abc import Iterable
 
-from flota.manager.access.permissions import may_change, may_use, needs_role, not_own, sharing_advice, stack_of
+from flota.manager.access.permissions import (
+    is_admin,
+    may_change,
+    may_use,
+    needs_role,
+    not_own,
+    sharing_advice,
+    stack_of,
+)
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
@@ -29,14 +37,11 @@ NODE_PORTS: dict[_Port, str] = {
 _FRONT_DOOR_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
 
 
-def _vital_ports(tx: Transaction) -> dict[_Port, str]:
+def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Port, str]:
     """Ports without which nodes do not reach each other."""
     ports: dict[_Port, str] = {(_UDP, cluster.data_path_port): "the nodes' networks" for cluster in tx.clusters}
-    for node in tx.nodes:
-        number = node.manager_status.address.rpartition(":")[2]
-        if number.isdigit():
-            ports[_TCP, int(number)] = "the managers"
-    return ports
+    numbers = (address.rpartition(":")[2] for address in manager_addresses)
+    return ports | {(_TCP, int(number)): "the managers" for number in numbers if number.isdigit()}
 
 
 def _new_ports(spec: ServiceSpec, before: ServiceSpec | None) -> list[PortConfig]:
@@ -51,16 +56,17 @@ def _shown(port: PortConfig) -> str:
     return f"{port.published_port}/{word(PortConfig.Protocol, port.protocol)}"
 
 
-def check_cluster_stays_reachable(tx: Transaction, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """For every role: a vital port is not published on all addresses of all nodes. Raises InvalidArgument."""
-    ports = [
-        port
-        for port in _new_ports(spec, before)
-        if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and not (port.host_address or port.interface)
-    ]
-    vital = _vital_ports(tx) if ports else {}
-    for port in ports:
-        if purpose := vital.get((port.protocol, port.published_port)):
+def check_cluster_stays_reachable(
+    tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None, manager_addresses: Iterable[str]
+) -> None:
+    """Only admins publish a vital port, and not on all addresses. Raises InvalidArgument, PermissionDenied."""
+    vital = _vital_ports(tx, manager_addresses)
+    for port in _new_ports(spec, before):
+        if not (purpose := vital.get((port.protocol, port.published_port))):
+            continue
+        if not is_admin(caller):
+            raise needs_role(caller, f"port {_shown(port)}, which is for {purpose},")
+        if port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS and not (port.host_address or port.interface):
             raise InvalidArgument.of("published port", _shown(port), f"it is needed for {purpose}: choose another")
 
 
@@ -68,8 +74,7 @@ def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Serv
     """For operators: no port of the nodes or of another stack. Raises PermissionDenied."""
     if not (ports := _new_ports(spec, before)):
         return
-    reserved = NODE_PORTS | _vital_ports(tx)
-    reserved |= {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters}
+    reserved = NODE_PORTS | {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters}
     if caller.stacks:
         # A published port takes the requests of every route.
         reserved |= dict.fromkeys(_FRONT_DOOR_PORTS, "the front door (use a route)")

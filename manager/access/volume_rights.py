@@ -4,6 +4,7 @@ A volume belongs to the stack in its label; without one, to the stack whose name
 the stacks of the services that mount it. A name that nobody has is free, and becomes its first user's.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
@@ -98,11 +99,15 @@ def _check_usable(tx: Transaction, caller: Caller, name: _Name, shown: str) -> b
         raise not_own(caller, f"the volume {shown}", owner)
     shared = {use.name for use in uses if is_shared_with(use.labels, caller.stacks)}
     labelled = {use.name: use.labels[STACK] for use in uses if STACK in use.labels}
-    mounted = {use.name for use in uses if use.service_stack in caller.stacks}
+    mounted_by: defaultdict[str, set[str]] = defaultdict(set)
+    for use in uses:
+        if use.service_stack is not None:
+            mounted_by[use.name].add(use.service_stack)
     for use in uses:
         stack = use.labels.get(STACK) or labelled.get(use.name) or stack_by_prefix(use.name, stacks)
-        if use.name not in shared and stack not in caller.stacks and (stack or use.name not in mounted):
-            raise not_own(caller, f"the volume {shown}", stack or use.service_stack or "", sharing_advice(caller))
+        others = ({stack} if stack else mounted_by[use.name] or {""}) - caller.stacks
+        if others and use.name not in shared:
+            raise not_own(caller, f"the volume {shown}", max(others), sharing_advice(caller))
     return not uses and not owner
 
 

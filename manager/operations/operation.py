@@ -34,6 +34,8 @@ class Operations:
     rng: Random
     registry: Registry | None = None
     audit: Audit | None = None
+    # HOST:PORT of each manager: Raft knows them, the store does not.
+    manager_addresses: Callable[[], Sequence[str]] = tuple
     claims: Claims = field(default_factory=Claims)
 
     @contextmanager
@@ -57,6 +59,7 @@ class Operation:
     def __init__(self, shared: Operations, caller: Caller, claim: Claim) -> None:
         self._shared, self._store, self._caller = shared, shared.store, caller
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
+        self.manager_addresses = shared.manager_addresses
         self.proofs: Proofs = {}
         # What the current attempt has done, or is doing.
         self._actions: list[Action] = []

@@ -241,7 +241,7 @@ def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | N
     """Every check on a resolved spec, however it came about. Images that need a signature are pinned."""
     spec, before = service.spec, stored.spec if stored is not None else None
     check_service_change(tx, op.caller_in(tx), spec, before)
-    check_cluster_stays_reachable(tx, spec, before)
+    check_cluster_stays_reachable(tx, op.caller_in(tx), spec, before, op.manager_addresses())
     check_registry_allowed(tx, spec, before)
     check_signed(tx, spec, op.proofs, before)
     _check_no_cycle(tx, spec)
