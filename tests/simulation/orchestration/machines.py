@@ -213,7 +213,7 @@ class Machine:
 
     async def _run(self) -> None:
         self._reporter, self._resume = Reporter(), ""
-        autonomy = Autonomy(self.id, None, (), self._reporter, lambda: self._session is not None)
+        autonomy = Autonomy(self.id, None, None, None, self._reporter, lambda: self._session is not None)
         parts = replace(self.kernel.parts(), managers_take_over=autonomy.managers_take_over)
         self._tasks = Tasks(parts, self._journal, self._reporter.put)
         self._tasks.start(self._journal.open(), self.kernel.found())
