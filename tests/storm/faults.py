@@ -104,11 +104,12 @@ def reboot(storm):
     node = storm.pick_node()
     with storm.event(f"{node} reboots in order", drained=(node,)):
         storm.flota("node", "handover", on=node)
-        # A load balancer in front of the cluster would stop asking the node now.
+        # A load balancer in front of the cluster would stop asking the node now, until it answers again.
         with storm.event(f"{node} is off", silent=(node,), away=(node,)):
             storm.lab.kill(node)
             storm.lab.start(node)
             storm.wait_until_back([node])
+            storm.wait_until_serving(node)
 
 
 def drain(storm):

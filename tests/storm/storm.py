@@ -116,6 +116,9 @@ class Storm:
 
         self.wait(lambda: all(map(is_back, nodes)), f"{', '.join(nodes)} back in the swarm")
 
+    def wait_until_serving(self, node):
+        self.wait(lambda: _serves(self.lab.nodes[node]), f"{node} answers requests")
+
     # The steps.
 
     def _begin(self):
