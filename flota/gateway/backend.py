@@ -67,7 +67,7 @@ class Backend:
         """This machine's worker."""
         return AgentStub(self.channel)
 
-    async def permit(self, path: str) -> None:
+    async def permit(self, path: str, name: str = "") -> None:
         """Raise AioRpcError unless the user may call `path` on this machine: for actions that make no such call."""
 
     def keep(self, work: Coroutine[Any, Any, None], name: str) -> None:

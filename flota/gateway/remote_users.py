@@ -25,6 +25,7 @@ from flota.rpc.forward import on_behalf_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
+from flota.v1.containers_pb2 import CreateContainerRequest
 from flota.v1.local_pb2 import InfoRequest
 from flota.v1.users_pb2 import HoldRightRequest
 from flota.v1.users_pb2_grpc import UsersStub
@@ -100,9 +101,9 @@ class PersonBackend(Backend):
         # References: the request, and its background work.
         self._users_of_it = 1
 
-    async def permit(self, path: str) -> None:
+    async def permit(self, path: str, name: str = "") -> None:
         """Raises AioRpcError when the user may not call that method of this machine."""
-        (await self._held(path, "")).cancel()
+        (await self._held(path, name)).cancel()
 
     async def _held(self, path: str, name: str) -> Any:
         """A stream that stays open while the user has the right. Raises AioRpcError."""
@@ -200,9 +201,7 @@ class Visitors:
         """The user's backend; None: the client has root's rights. Raises PermissionDenied, Unavailable."""
         shown = self._shown(request)
         if shown.unit == USER_OU:
-            return PersonBackend(
-                self._own, await self._manager.channel(), shown.name, shown.serial, request.remote or ""
-            )
+            return PersonBackend(self._own, await self._manager.channel(), shown.name, shown.serial, shown.address)
         # If the swarm's root CA was configured here, against all advice, workers' certificates verify, too.
         if self._only_users or shown.unit in (MANAGER_OU, WORKER_OU, SERVER_OU):
             name = shown.name or "this client"
@@ -218,6 +217,9 @@ async def _chain(first: Any, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
 
 def _subject(request: Any) -> str:
     """The object that a request names, for the audit log."""
+    if isinstance(request, CreateContainerRequest):
+        task = request.container.task
+        return task.service_annotations.name or task.spec.container.image
     for name in ("id", "task", "name", "reference", "image"):
         if isinstance(found := getattr(request, name, ""), str) and found:
             return found

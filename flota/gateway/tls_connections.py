@@ -70,13 +70,14 @@ class TlsConnections:
             try:
                 async with asyncio.timeout(_HANDSHAKE):
                     await tls.shake_hands()
+                address = connection.getpeername()[0].removeprefix("::ffff:")
             except (OSError, TimeoutError):
                 return
             finally:
                 self._at_the_door -= 1
             ours, theirs = socket.socketpair()
             protocol = self._serve()
-            self._shown[protocol] = shown_in(tls.object)
+            self._shown[protocol] = shown_in(tls.object)._replace(address=address)
             with ours:
                 ours.setblocking(False)
                 try:

@@ -181,7 +181,7 @@ async def attach_by_web_socket(call: Call) -> web.StreamResponse:
 
 async def resize(call: Call) -> web.StreamResponse:
     """Resize the terminal of a task's main process, while a client is attached."""
-    await call.backend.permit("/flota.v1.Containers/AttachTo")
+    await call.backend.permit("/flota.v1.Containers/AttachTo", call.name())
     task, size = (await local_containers.find(call, call.name())).task, size_of(call)
     queue = _attached.get(container.container_id(task))
     if queue is not None:

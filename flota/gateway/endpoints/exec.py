@@ -59,7 +59,7 @@ _execs: dict[str, Exec] = {}
 
 
 async def _find(call: Call) -> Exec:
-    await call.backend.permit(_CALL)
+    await call.backend.permit(_CALL, call.name())
     found = _execs.get(call.name())
     if found is None:
         raise NotFound(f"No such exec instance: {call.name()}")
@@ -68,7 +68,7 @@ async def _find(call: Call) -> Exec:
 
 async def create(call: Call) -> web.StreamResponse:
     """Register a command; `start` runs it."""
-    await call.backend.permit(_CALL)
+    await call.backend.permit(_CALL, call.name())
     local = await local_containers.find(call, call.name())
     task = local.task
     given = await call.body()

@@ -120,6 +120,8 @@ class Shown(NamedTuple):
     unit: str = ""
     name: str = ""
     serial: str = ""
+    # Where the peer is, if the connection itself does not tell.
+    address: str = ""
 
 
 def shown_in(tls: "SSLObject") -> Shown:

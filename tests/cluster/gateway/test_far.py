@@ -1,5 +1,6 @@
 """Docker's command line on another machine: contexts over SSH and over mutual TLS."""
 
+import re
 import shlex
 import subprocess
 from collections.abc import Callable, Iterator
@@ -111,7 +112,7 @@ def test_a_context_of_a_user(make_lab: Callable[..., Lab], tmp_path: Path) -> No
     write_archive(tmp_path / "busybox.tar")
     m1.flota("image", "load", "-i", str(tmp_path / "busybox.tar"))
     machines = Machines(lab, DEBIAN, "docker.sock", tmp_path)
-    for user, role in (("val", "viewer"), ("ann", "admin")):
+    for user, role in (("val", "viewer"), ("otto", "operator"), ("ann", "admin")):
         created = m1.exec(["flota", "user", "create", user, str(tmp_path / user), "--role", role])
         assert created.stdout == f"{tmp_path / user}\n"
         assert machines.run("m1", f"env -u DOCKER_HOST {created.stderr.splitlines()[-1].strip()}")[0] == user
@@ -122,6 +123,14 @@ def test_a_context_of_a_user(make_lab: Callable[..., Lab], tmp_path: Path) -> No
     assert ask("val", "node ls --format '{{.Hostname}} {{.Status}}'") == "m1 Ready"
     assert "user val is viewer: CreateContainer needs the role admin" in ask("val", "run busybox true")
     assert "user val is viewer: CreateService needs the role operator" in ask("val", "service create busybox")
+    m1.flota(
+        "service", "create", "-d", "--name=agent", "--replicas=0", "--mount=type=bind,src=/srv,dst=/srv", "busybox"
+    )
+    assert ask("otto", "service scale -d agent=1") == "agent scaled to 1"
+    assert "so a change of task.container.env needs the role admin" in ask(
+        "otto", "service update -d --env-add A=1 agent"
+    )
+    assert ask("otto", "service rm agent") == "agent"
     assert ask("ann", "run --rm busybox echo heard") == "heard"
     ask("ann", "run -d --name long busybox sleep 1000")
     assert "user val is viewer: ExecIn needs the role admin" in ask("val", "exec long id")
@@ -133,6 +142,12 @@ def test_a_context_of_a_user(make_lab: Callable[..., Lab], tmp_path: Path) -> No
         shell.wait(20)
     assert "user ann was removed" in ask("ann", "ps")
     assert ask("val", "ps --format '{{.Names}}'") == "long"
+
+    def recorded() -> str:
+        return m1.flota("audit", "--user=ann", "--format", "{{.Call}} {{.Address}} {{.Subject}}")
+
+    wait_until(lambda: "ExecIn" in recorded(), "the exec's record", 20, 0.2)
+    assert re.search(r"^ExecIn [\d.]+ \w+$", recorded(), re.MULTILINE), recorded()
 
 
 def test_what_is_at_dockers_path_already_is_left_alone(lab: Lab) -> None:
