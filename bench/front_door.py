@@ -79,7 +79,7 @@ _COMMANDS = {"nginx": ("-c",), "caddy": ("run", "--adapter", "caddyfile", "--con
 _PARTS = {
     "headers": "http-request set-header|tcp-request session set-var",
     "retries": "retry-on|option redispatch|http-request disable-l7-retry",
-    "lookup": "http-request set-var",
+    "lookup": "http-request set-var|http-request deny",
     "leastconn": "balance leastconn",
 }
 

@@ -161,7 +161,10 @@ class Steps:
 
     def _rewrite(self, step: RouteStep.Replace) -> Iterator[str]:
         self.added[0] += len(step.replacement) + (1024 if step.former_header else 0)
-        yield from self._replaced("path", step, before="/")
+        yield "set-var(txn.old) path"
+        # As in Traefik, a path that was stripped whole is empty, not `/`, to the next step.
+        yield "set-var(txn.old) path,rtrim(/) if { var(txn.emptied) -m bool }"
+        yield from self._replaced("var(txn.old)", step, before="/")
         if step.former_header:
             yield f"set-header {step.former_header} %[path] if {{ var(txn.new) -m found }}"
         yield from _set_path()
@@ -235,4 +238,5 @@ def _codes(permanent: bool) -> tuple[tuple[int, str], ...]:
 def _set_path() -> Iterator[str]:
     """Of `/api../admin` without `/api` the program would get `/../admin`."""
     yield f"deny deny_status 400 if {{ var(txn.new) -m reg {DOT_SEGMENT} }}"
+    yield "set-var(txn.emptied) var(txn.new),length,sub(1),not"
     yield "set-path %[var(txn.new),regsub(^/+,/)] if { var(txn.new) -m found }"

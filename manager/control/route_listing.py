@@ -1,21 +1,18 @@
 """ListRoutes: the front door's routes as nodes get them, and what users should know of them."""
 
 import asyncio
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.acme.facts import read
-from flota.manager.store import Store
+from flota.manager.operations.routes import catalog_of
 from flota.rpc.errors import InvalidArgument
-from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve, route_warnings
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
 from flota.v1.front_door import CERTIFICATE, PURPOSE
-from flota.v1.objects_pb2 import Service
 from flota.v1.routes_pb2 import HttpRoute
 
 
@@ -25,7 +22,7 @@ class Routes(ControlBase):
     async def ListRoutes(self, request: ListRoutesRequest, context: Any) -> ListRoutesResponse:
         """Of all services that have routes."""
         store = await self._fresh()
-        catalog, answer = _catalog(store), ListRoutesResponse()
+        catalog, answer = catalog_of(store), ListRoutesResponse()
         for service in [one for one in store.services if one.spec.routes]:
             routes = resolve(service, catalog)
             warnings = route_warnings(service, routes, catalog)
@@ -41,17 +38,6 @@ class Routes(ControlBase):
                 name = secret.spec.annotations.name
                 answer.certificates.add(secret=name, names=facts.names, expires_at=timestamp(facts.end))
         return answer
-
-
-def resolution_warnings(store: Store, service: Service) -> Iterator[str]:
-    """The service's routes that are closed, and what they ignore."""
-    if any(route.HasField("router") or route.auth for route in service.spec.routes):
-        catalog = _catalog(store)
-        yield from route_warnings(service, resolve(service, catalog), catalog)
-
-
-def _catalog(store: Store) -> Catalog:
-    return Catalog.of(store.clusters, store.services, (*store.secrets, *store.configs))
 
 
 def _shown(route: HttpRoute) -> HttpRoute:

@@ -6,12 +6,11 @@ from typing import Any
 from flota.manager.control.address_capacity import too_small
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.redaction import shown_service
-from flota.manager.control.route_listing import resolution_warnings
 from flota.manager.control.statuses import status_of
 from flota.manager.operations import Operation, services
 from flota.manager.operations.lookup import find, matching
 from flota.manager.operations.revisions import rollback_warnings
-from flota.manager.operations.routes import route_warnings
+from flota.manager.operations.routes import resolution_warnings, route_warnings
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
@@ -64,7 +63,7 @@ class Services(ControlBase):
         spec, id = spec_of("service", request), self._id_for(request)
         made = await self._operate(lambda tx, op: services.create_service(tx, op, spec, id))
         created = self._store.services.get(id) or made
-        return CreateServiceResponse(service=shown_service(created), warnings=self.warnings(created))
+        return CreateServiceResponse(service=shown_service(created), warnings=self._all_warnings(created))
 
     async def UpdateService(self, request: UpdateServiceRequest, context: Any) -> UpdateServiceResponse:
         """Another spec for a service, or back to the one before.
@@ -76,7 +75,7 @@ class Services(ControlBase):
         after = self._store.services.get(changed.id)
         if after is None:
             raise FailedPrecondition(f"service {request.service_id} was removed in the meantime")
-        warnings = self.warnings(after)
+        warnings = self._all_warnings(after)
         if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS and not request.rollback_to:
             warnings += rollback_warnings(self._store, changed)
         return UpdateServiceResponse(service=shown_service(after), warnings=warnings)
@@ -125,8 +124,11 @@ class Services(ControlBase):
             *_warnings(service.spec),
             *too_small(self._store, service),
             *route_warnings(self._door_nodes(), self._store.services, service.spec),
-            *resolution_warnings(self._store, service),
         ]
+
+    def _all_warnings(self, service: Service) -> list[str]:
+        """A stack gets those about its routes only when all its services, which the routes may name, are there."""
+        return [*self.warnings(service), *(line for _, line in resolution_warnings(self._store, [service]))]
 
     def _door_nodes(self) -> list[Node]:
         """Those whose front door is to answer."""

@@ -2,10 +2,11 @@
 
 from collections.abc import Iterable, Iterator
 
-from flota.manager.store import Transaction
+from flota.manager.store import Store, Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
+from flota.specs.routing.resolving import route_warnings as warnings_of_resolved
 from flota.specs.rules.routes import route_key
 from flota.v1.front_door import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
@@ -148,3 +149,16 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
             ):
                 name = service.spec.annotations.name
                 yield f"port {port.published_port} is published by service {name}, which answers there, not routes"
+
+
+def resolution_warnings(store: Store, services: Iterable[Service]) -> Iterator[tuple[Service, str]]:
+    """Routes of the services that are closed, and what their routes ignore."""
+    naming = [one for one in services if any(route.HasField("router") or route.auth for route in one.spec.routes)]
+    catalog = catalog_of(store) if naming else Catalog()
+    for service in naming:
+        yield from ((service, line) for line in warnings_of_resolved(service, resolve(service, catalog), catalog))
+
+
+def catalog_of(store: Store) -> Catalog:
+    """What routes can name now."""
+    return Catalog.of(store.clusters, store.services, (*store.secrets, *store.configs))

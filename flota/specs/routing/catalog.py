@@ -96,7 +96,9 @@ class Catalog:
         kinds = {kind: found for kind in ("http", "tcp") if (found := sections(labels, kind, "middlewares"))}
         defined = _Definitions(Source.of(service.id, spec.annotations), kinds) if kinds and is_enabled(labels) else None
         port = web_port(spec)
-        is_proxy = port is not None and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS
+        # Another program on some nodes must not switch off the routes that the other nodes answer.
+        is_traefik = "traefik" in spec.task.container.image.lower()
+        is_proxy = port is not None and (port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS or is_traefik)
         changed = _put(self._labels, service.id, defined)
         return _put(self._proxies, service.id, spec.annotations.name if is_proxy else None) or changed
 
@@ -126,7 +128,7 @@ class Catalog:
 
     @property
     def proxy(self) -> str:
-        """A service that publishes port 80 or 443 on all nodes, if any: Traefik's labels are left to it."""
+        """A service that publishes port 80 or 443 on all nodes, or a Traefik that does on some: labels are left to it."""
         return min(self._proxies.values(), default="")
 
     def _may_use(self, user: Source, source: Source) -> bool:

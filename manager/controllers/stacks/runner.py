@@ -18,6 +18,7 @@ from flota.manager.controllers.stacks import history, lock, waits
 from flota.manager.controllers.stacks.planning import state_of
 from flota.manager.controllers.stacks.writes import remove, write
 from flota.manager.operations import Operation, Operations
+from flota.manager.operations.routes import resolution_warnings
 from flota.manager.operations.signatures import Unproven
 from flota.manager.store import Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
@@ -157,6 +158,11 @@ class Runner:
         for deployed in run.deployed[len(seen.deployed) :]:
             if deployed.changed and (service := self._store.services.get(deployed.id)) is not None:
                 self._unreported += [f"service {deployed.name}: {text}" for text in self._warnings(service)]
+        if len(run.deployed) > len(seen.deployed) and not run.pending_services:
+            # Also of unchanged services: what their routes name may have changed.
+            services = filter(None, (self._store.services.get(each.id) for each in run.deployed))
+            found = resolution_warnings(self._store, services)
+            self._unreported += [f"service {one.spec.annotations.name}: {text}" for one, text in found]
 
     async def _begin_wait(self, seen: StackRun, event: StackEvent | None) -> None:
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:

@@ -234,7 +234,7 @@ def test_certificates_come_by_themselves(swarm: Swarm, acme: tuple[str, Path]) -
     shop = {"image": PROGRAM[0], "command": PROGRAM[1:], "volumes": volumes, "deploy": {"labels": labels}}
     file = json.dumps({"services": {"shop": shop}})
     nodes["m1"].exec(["flota", "stack", "deploy", "--detach", "-c", "-", "s"], input=file)
-    wait_until(lambda: asked(Visitor(), nodes["w2"].address)[0] == 200, "it answers without a certificate", 90)
+    wait_until(lambda: asked(Visitor(), nodes["w2"].address)[0] == 308, "a router for HTTPS redirects HTTP", 90)
     flags = ("--acme-email", "ops@example.com", "--acme-server", server)
     nodes["m1"].exec(["flota", "swarm", "update", *flags, "--acme-server-root", "-"], input=root.read_text())
     secure = Visitor(root.read_bytes())

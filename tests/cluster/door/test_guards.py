@@ -136,6 +136,10 @@ def test_redirects_rewrites_compression_and_cross_origin_requests(front: Door, p
         f"{M}h.headers.accesscontrolalloworiginlist": "https://x.test",
         f"{M}h.headers.accesscontrolallowmethods": "GET,PUT",
         f"{M}h.headers.stsseconds": "60",
+        f"{R}moved.rule": "Host(`moved.test`)",
+        f"{R}moved.middlewares": "strip,add",
+        f"{M}strip.stripprefix.prefixes": "/old",
+        f"{M}add.addprefix.prefix": "/new",
     }
     front.serve(state_of([service("app", *routes, "a.test,compress", labels=labels, port=program)]))
     moved = front.ask("www.a.test/x?y=1")
@@ -143,6 +147,9 @@ def test_redirects_rewrites_compression_and_cross_origin_requests(front: Door, p
     moved = front.ask("a.test/old/x", "POST")
     assert (moved.status, moved.headers["location"]) == (308, "https://b.test/new/x")
     assert front.ask("a.test/v1/x?y").seen["target"] == "/api/$1/x?y"
+    targets = [front.ask(f"moved.test{path}").seen["target"] for path in ("/old", "/old/", "/old/x", "/")]
+    assert targets == ["/new", "/new/", "/new/x", "/new/"]
+    assert front.ask("moved.test/old../x").status == 400
     assert b'"target"' in gzip.decompress(front.ask("a.test", accept_encoding="gzip").body)
     for origin, allowed in (("https://x.test", "https://x.test"), ("https://y.test", None)):
         answer = front.ask("cors.test", "OPTIONS", origin=origin, access_control_request_method="PUT")

@@ -59,7 +59,9 @@ def test_a_route_follows_what_it_names(
     (tmp_path / "stack.yml").write_text(STACK)
     (tmp_path / "file.yml").write_text(FILE)
     closed = "route app.test/admin (router admin) is closed (403): 'staff': no service has this middleware"
-    assert closed in said("stack", "deploy", "--detach", "-c", str(tmp_path / "stack.yml"), "s")
+    for _ in ("new", "unchanged"):
+        deployed = said("stack", "deploy", "--detach", "-c", str(tmp_path / "stack.yml"), "s")
+        assert (closed in deployed, deployed.count("is closed")) == (True, 1), deployed
     wait_until(lambda: status("app.test") == status("sso.test") == 200, "the open routes answer")
     assert status("app.test", "/admin/") == 403
     for command in (("doctor",), ("service", "ps", "s_app"), ("route", "ls")):

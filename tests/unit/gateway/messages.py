@@ -38,6 +38,9 @@ def _fill(draw: st.DrawFn, message: Message, rules: Rules) -> None:
         message.seconds, message.nanos = draw(st.integers(0, 10**6)), draw(st.integers(1, 999_999_999))  # type: ignore[attr-defined]
         return
     for field in message.DESCRIPTOR.fields:
+        if field.full_name == "flota.v1.HttpRoute.resolution":
+            # Only managers make it; no spec has it.
+            continue
         if field.containing_oneof is not None and not field.has_presence:
             continue
         if draw(st.booleans()):

@@ -19,6 +19,7 @@ from flota.v1.front_door import LATCH, MIDDLEWARES, PURPOSE, place_of
 from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import PortConfig
 
 R, S, M = "traefik.http.routers.", "traefik.http.services.", "traefik.http.middlewares."
 BCRYPT = "joe:$2y$05$" + "a" * 53
@@ -183,6 +184,10 @@ def test_a_bad_file_is_refused_in_one_line(text: bytes) -> None:
 def test_labels_are_left_to_a_service_that_publishes_the_ports() -> None:
     app, proxy = labelled(RULE), labelled(name="traefik")
     proxy.spec.endpoint.ports.add(published_port=443, target_port=8443)
+    assert resolved(app, proxy) == []
+    proxy.spec.endpoint.ports[0].publish_mode = PortConfig.PUBLISH_MODE_HOST
+    assert resolved(app, proxy) != []
+    proxy.spec.task.container.image = "traefik:3"
     assert resolved(app, proxy) == []
     new = ServiceSpec(annotations=app.spec.annotations)
     assert "left to service traefik" in follow_labels(new, ServiceSpec(), "traefik")[0]
