@@ -283,8 +283,12 @@ async def refusal(wanted: Configuration, directory: Path) -> str:
         return MISSING
     await asyncio.to_thread(_write, wanted, directory)
     command = [program, "-c", "-f", str(directory / "haproxy.cfg")]
+    # HAProxy 3.0 misreads a line that names a variable which is not set.
+    env = os.environ | {"FLOTA_PROCESS": ".0"}
     try:
-        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=_LIMIT, check=False)
+        done = await asyncio.to_thread(
+            subprocess.run, command, env=env, capture_output=True, timeout=_LIMIT, check=False
+        )
     except subprocess.TimeoutExpired:
         return f"haproxy takes more than {_LIMIT:g} seconds to read it"
     finally:

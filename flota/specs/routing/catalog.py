@@ -128,7 +128,7 @@ class Catalog:
 
     @property
     def proxy(self) -> str:
-        """A service that publishes port 80 or 443 on all nodes, or a Traefik that does on some: labels are left to it."""
+        """A service that publishes port 80 or 443 on all nodes, or a Traefik that does on some; it gets the labels."""
         return min(self._proxies.values(), default="")
 
     def _may_use(self, user: Source, source: Source) -> bool:

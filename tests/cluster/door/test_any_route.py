@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from flota.door.admin import HAProxyError
@@ -27,6 +27,8 @@ from tests.examples import EXPLORED
 # Each example is one run of HAProxy, with many routes.
 SOME = settings(
     max_examples=EXPLORED or 15,
+    # Shrinking would start HAProxy hundreds of times; its message names the line.
+    phases=[Phase.generate],
     suppress_health_check=[
         HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.data_too_large,
         HealthCheck.large_base_example,
