@@ -129,9 +129,7 @@ def deploy(storm):
     version = f"{'broken' if broken else 'v'}{len(storm.record.deploys) + 1}"
     with storm.event(f"{name} is updated to {version}"):
         storm.record.deploys.append(Deploy(name, version, broken, now()))
-        storm.flota(
-            "service", "update", "--detach", f"--env-add=VERSION={version}", *WORKLOADS[name].update_flags(), name
-        )
+        storm.flota("service", "update", "--detach", f"--env-add=VERSION={version}", name)
 
 
 def job(storm):

@@ -41,6 +41,7 @@ class Workload:
             *(f"--env={name}={value}" for name, value in variables.items()),
             *("--mount", f"type=bind,source={folder},target=/storm", "--stop-grace-period", "30s"),
             *self.flags,
+            *(() if "replicated-job" in self.flags else self.update_flags()),
             *(self.image, "sh", "/storm/witness.sh", self.script),
         ]
 
