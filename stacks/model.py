@@ -13,6 +13,10 @@ from flota.v1.stack_pb2 import StackSpec
 if TYPE_CHECKING:
     from flota.stacks.translation.builds import Build
 
+# Limits of a stack that the leader deploys: the log of its run must fit in a Raft entry, and the stack in one request.
+MAX_OBJECTS = 2000
+MAX_BYTES = 15 << 20
+
 
 @dataclass
 class Stack:
@@ -31,6 +35,16 @@ class Stack:
     # The images to build first, if images are built.
     builds: list[Build] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+
+    @property
+    def specs(self) -> list[ServiceSpec | NetworkSpec | SecretSpec | ConfigSpec]:
+        """The specs of all its objects."""
+        return [*self.services, *self.networks, *self.secrets, *self.configs]
+
+    @property
+    def is_too_large_for_leader(self) -> bool:
+        """Whether the client has to execute its deploy."""
+        return len(self.specs) > MAX_OBJECTS or sum(spec.ByteSize() for spec in self.specs) > MAX_BYTES
 
     @classmethod
     def from_message(cls, name: str, spec: StackSpec) -> Stack:

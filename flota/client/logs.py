@@ -77,12 +77,13 @@ async def follow(
     deadline = 0.0
     try:
         while True:
+            began, answered = time.monotonic(), False
             try:
                 if reselect is not None and not await reselect():
                     return
                 stream = session.logs.SubscribeLogs(SubscribeLogsRequest(selector=selector, options=options))
                 async for answer in stream:
-                    deadline = time.monotonic() + RECONNECT_SECONDS
+                    answered = True
                     for warning in answer.warnings:
                         writer.warn(warning)
                     for message in answer.messages:
@@ -93,7 +94,9 @@ async def follow(
                     writer.flush()
                 return
             except grpc.aio.AioRpcError as error:
-                # On the first attempt, report errors at once.
+                # A stream without lines was open if it lasted; else errors of the first attempt are reported at once.
+                if answered or time.monotonic() > began + RECONNECT_SECONDS:
+                    deadline = time.monotonic() + RECONNECT_SECONDS
                 gone = error.code() == grpc.StatusCode.UNAVAILABLE and options.follow
                 if not gone or time.monotonic() > deadline:
                     raise

@@ -17,22 +17,25 @@ async def until_true(read: Callable[[Callable[[], None]], Awaitable[bool]]) -> N
     """Run `read`, which follows one stream, until it returns True; False means that the stream ended early: retry.
 
     `read` calls its argument for each message. Raises the stream's error when no manager has sent a message for
-    RECONNECT_SECONDS, or when the error is not the loss of a manager.
+    RECONNECT_SECONDS after a stream was lost, or when the error is not the loss of a manager.
     """
     import grpc
 
     loop = asyncio.get_running_loop()
-    heard = loop.time()
+    lost_at, heard = loop.time(), False
 
     def hear() -> None:
         nonlocal heard
-        heard = loop.time()
+        heard = True
 
     while True:
         try:
             if await read(hear):
                 return
         except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.UNAVAILABLE or loop.time() > heard + RECONNECT_SECONDS:
+            if error.code() != grpc.StatusCode.UNAVAILABLE or (not heard and loop.time() > lost_at + RECONNECT_SECONDS):
                 raise
+        if heard:
+            # Not from its last message: a stream may be quiet for hours.
+            lost_at, heard = loop.time(), False
         await asyncio.sleep(_RETRY_SECONDS)

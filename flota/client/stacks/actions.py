@@ -17,6 +17,7 @@ from flota.client.stacks.deploy_lock import who
 from flota.client.stacks.following import Follower, submit
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.reporting import Options, Reporter
+from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan
 from flota.stacks.records import stack_of
 from flota.v1 import stack_pb2 as api
@@ -24,7 +25,6 @@ from flota.v1.network_options import PREDEFINED
 
 if TYPE_CHECKING:
     from flota.client.session import Session
-    from flota.stacks.model import Stack
 
 _DEFAULTS = Options()
 
@@ -32,7 +32,7 @@ _DEFAULTS = Options()
 async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> tuple[Plan, list[str]]:
     """What deploying `stack` would change, and warnings."""
     stack, warnings = await _with_digests(session, stack, options)
-    if not await leader_deploys(session):
+    if stack.is_too_large_for_leader or not await leader_deploys(session):
         return await direct.plan(session, stack, options), warnings
     made, more = await _ask_for_plan(session, stack.name, _input(stack, options))
     return made, warnings + more
@@ -40,10 +40,11 @@ async def plan(session: Session, stack: Stack, options: Options = _DEFAULTS) -> 
 
 async def plan_rollback(session: Session, name: str, revision: api.StackRevision) -> tuple[Plan, list[str]]:
     """What a rollback to `revision` would change, and warnings."""
-    if await leader_deploys(session):
+    stack = stack_of(name, revision)
+    if not stack.is_too_large_for_leader and await leader_deploys(session):
         return await _ask_for_plan(session, name, api.DeployInput(revision=revision.revision))
     options = Options(prune=True)
-    stack, warnings = await _with_digests(session, stack_of(name, revision), options)
+    stack, warnings = await _with_digests(session, stack, options)
     return await direct.plan(session, stack, options, keep_objects=True), warnings
 
 
@@ -139,10 +140,16 @@ async def _run(
             reporter.warn(warning)
 
     work: Awaitable[None]
-    if await leader_deploys(session):
-        work = Follower(session, await submit(session, stack.name, reporter, call), reporter).run()
-    else:
+    if not await leader_deploys(session):
         work = without_leader()
+    elif stack.is_too_large_for_leader:
+        reporter.warn(
+            f"stack {stack.name} has more than {MAX_OBJECTS:,} objects or {MAX_BYTES >> 20} MiB: "
+            "this client deploys it, and the deploy stops if the client does"
+        )
+        work = without_leader()
+    else:
+        work = Follower(session, await submit(session, stack.name, reporter, call), reporter).run()
     # Concurrently: a name server may be slow.
     checking = asyncio.create_task(check_hosts(), name="hosts of new routes")
     try:

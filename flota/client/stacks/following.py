@@ -38,12 +38,19 @@ _REFUSALS = {
 async def submit(session: Session, name: str, reporter: Reporter, call: Callable[[], Awaitable[str]]) -> str:
     """Wait for the stack's turn, then make `call`, which returns the id of the run."""
     told = False
-    for _ in range(_ATTEMPTS):
+
+    async def wait_for_turn(hear: Callable[[], None]) -> bool:
+        nonlocal told
         while holder := (await session.control.GetStack(GetStackRequest(name=name))).locked_by:
+            hear()
             if not told:
                 told = True
                 reporter.say(f"Waiting: {holder} is deploying stack {name}")
             await asyncio.sleep(_POLL_SECONDS)
+        return True
+
+    for _ in range(_ATTEMPTS):
+        await until_true(wait_for_turn)
         try:
             run_id = await call()
         except grpc.aio.AioRpcError as error:
@@ -81,10 +88,9 @@ class Follower:
 
     async def _follow(self, hear: Callable[[], None]) -> bool:
         stream = self._session.control.WatchStackRun(WatchStackRunRequest(run_id=self._run_id))
-        opened = False
         try:
             async for run in stream:
-                opened = True
+                hear()
                 await self._report(run)
                 if run.failure:
                     report = await failure_report(self._session, run.failure, run.failed_task_id, run.advice)
@@ -93,9 +99,6 @@ class Follower:
                     return True
         finally:
             stream.cancel()
-            if opened:
-                # A run may be silent for long: the time to reconnect counts from the loss of the stream.
-                hear()
         return False
 
     async def _report(self, run: StackRun) -> None:

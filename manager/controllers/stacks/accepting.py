@@ -13,8 +13,9 @@ from functools import partial
 
 from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import check_stack
-from flota.manager.controllers.stacks import lock
+from flota.manager.controllers.stacks import history, lock
 from flota.manager.controllers.stacks.planning import first_refusal, make_plan, state_of, versions_of
+from flota.manager.controllers.stacks.writes import add_proofs
 from flota.manager.operations import Operation
 from flota.manager.operations.operation import commit
 from flota.manager.store import Store, Transaction
@@ -104,6 +105,7 @@ class Submission:
         if (refusal := await first_refusal(self.op, changes)) is not None:
             self._check_unchanged(await self.op.trial(), state)
             raise type(refusal.error)(f"{refusal.kind} {refusal.name}: {refusal.reason}; {self._nothing_changed}")
+        add_proofs(changes, self.op.proofs)
         run.pending_services.extend(service_names(changes))
         try:
             for part in _in_batches(changes):
@@ -138,7 +140,9 @@ class Submission:
         if (abandoned := lock.exclusive_run(tx, self.name)) is not None:
             abandoned = copy.deepcopy(abandoned)
             left = f"; {not_deployed(abandoned.pending_services)}" if abandoned.pending_services else ""
-            lock.finish(tx, abandoned, f"{run.started_by} took over stack {self.name} while this run was waiting{left}")
+            failure = f"{run.started_by} took over stack {self.name} while this run was waiting{left}"
+            history.set_outcome(tx, abandoned, failure)
+            lock.finish(tx, abandoned, failure)
             tx.update(abandoned)
         if lock.older_clients_lock(tx, self.name) is not None:
             lease = records.LEASE_SECONDS

@@ -4,15 +4,17 @@ Those clients write configs, which are adopted. They find stored revisions among
 that way together with the stack, as `docker stack rm` does too.
 """
 
+import asyncio
+import copy
 from collections.abc import Mapping
 
 from flota.manager.access.permissions import check_stack, is_admin, needs_role
 from flota.manager.operations import Operation
 from flota.manager.store import Store, Transaction
-from flota.stacks.records import KEPT, as_config, from_config
+from flota.stacks.records import KEPT, as_config, from_config, next_revision, short_outcome, summary_of
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Config
-from flota.v1.stack_pb2 import Stack, StoredRevision
+from flota.v1.stack_pb2 import Stack, StackRun, StoredRevision
 from flota.v1.stack_records import RECORD
 
 
@@ -39,11 +41,65 @@ def adopt(tx: Transaction, config_id: str, stack_id: str) -> None:
     if all(each.number != revision.number for each in tx.stack_revisions.by("stack", revision.stack)):
         revision.ClearField("meta")
         tx.create(revision)
+        # An older client removes old revisions only if it is an admin's.
+        drop_oldest(tx, revision.stack)
+
+
+async def revision_of(store: Store, run: StackRun, now: float) -> StoredRevision | None:
+    """The revision for what `run` has done so far; one with an id exists already. None if the run records none."""
+    batches = filter(None, map(store.stack_batches.get, run.batch_ids))
+    draft = next((change.revision for batch in batches for change in batch.changes if change.revision), None)
+    if draft is None:
+        return None
+    past = revisions(store, run.stack)
+    if run.owns_revision and past and past[0].id == run.revision_id:
+        # It keeps its number.
+        past = [StoredRevision(number=past[0].number - 1)]
+    summary = summary_of(event.counts_as for event in run.events if event.counts_as)
+    return await asyncio.to_thread(next_revision, draft, past, summary, now)
+
+
+def record(tx: Transaction, run: StackRun, revision: StoredRevision, new_id: str) -> None:
+    """Make the result of `revision_of` the revision of `run`, which is changed. A run adds at most one."""
+    incomplete = bool(run.pending_services)
+    if revision.id:
+        adopt(tx, revision.id, new_id)
+        run.revision_id, run.owns_revision = revision.id, False
+    stored = tx.stack_revisions.get(run.revision_id)
+    if stored is not None and (revision.id or run.owns_revision):
+        updated = copy.deepcopy(stored)
+        updated.number, updated.content = revision.number, revision.content
+        updated.incomplete = stored.incomplete and incomplete
+        if updated != stored:
+            tx.update(updated)
+    elif not revision.id:
+        new = copy.deepcopy(revision)
+        new.id = run.revision_id = new_id
+        new.incomplete, run.owns_revision = incomplete, True
+        tx.create(new)
+        drop_oldest(tx, run.stack)
+
+
+def set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
+    """Give the revision of `run`, if it has one, its outcome."""
+    stored = tx.stack_revisions.get(run.revision_id)
+    if stored is None:
+        return
+    later = [each.number for each in tx.stack_revisions.by("stack", run.stack) if each.number > stored.number]
+    if later:
+        # What the services do now says nothing about this revision.
+        outcome = stored.outcome or f"superseded by revision {min(later)}"
+    if stored.outcome != short_outcome(outcome):
+        revision = copy.deepcopy(stored)
+        revision.outcome = short_outcome(outcome)
+        tx.update(revision)
 
 
 def drop_oldest(tx: Transaction, name: str, keep: int = KEPT) -> None:
-    """Remove all but the newest `keep` revisions."""
-    kept = {each.number for each in revisions(tx, name)[:keep]}
+    """Remove all but the newest `keep` revisions, and an incomplete one that is not the newest."""
+    past = revisions(tx, name)
+    numbers = [each.number for each in past if not each.incomplete or each is past[0]]
+    kept = set(numbers[:keep])
     for stored in tx.stack_revisions.by("stack", name):
         if stored.number not in kept:
             tx.remove(stored)

@@ -19,7 +19,7 @@ from flota.rpc.errors import FlotaError, InvalidArgument, NotFound, PermissionDe
 from flota.specs.errors import BadValue
 from flota.stacks.changes import WRITES, with_hint
 from flota.stacks.fingerprint import LABEL
-from flota.stacks.model import Stack, StackState
+from flota.stacks.model import MAX_OBJECTS, Stack, StackState
 from flota.stacks.plan import Plan, plan
 from flota.stacks.records import stack_of, unpack
 from flota.stacks.translation.names import IMAGE, NAMESPACE, check_stack_name
@@ -31,8 +31,6 @@ from flota.v1.task_states import is_wanted
 
 M = TypeVar("M", Service, Network, Secret, Config)
 _RESOLVE_IMAGE = ("always", "changed", "never")
-# Objects in one stack: the log of its run must fit in a Raft entry.
-MAX_OBJECTS = 2000
 
 
 @dataclass(frozen=True)
@@ -159,8 +157,7 @@ def check_name(name: str) -> None:
 def _check(stack: Stack) -> None:
     """The checks without which no plan can be made. Raises InvalidArgument."""
     check_name(stack.name)
-    count = len(stack.services) + len(stack.networks) + len(stack.secrets) + len(stack.configs)
-    if count > MAX_OBJECTS:
+    if (count := len(stack.specs)) > MAX_OBJECTS:
         raise InvalidArgument(f"stack {stack.name} has {count:,} objects: at most {MAX_OBJECTS:,} are allowed")
     for kind, check in (("service", check_service), ("network", check_network), ("secret", None), ("config", None)):
         specs = getattr(stack, f"{kind}s")

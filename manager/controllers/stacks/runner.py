@@ -20,13 +20,14 @@ from flota.manager.controllers.stacks.writes import remove, write
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.routes import resolution_warnings
 from flota.manager.operations.signatures import Unproven
-from flota.manager.store import Transaction, TransactionTooLarge
+from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
 from flota.specs.convergence import Goal, update_mark
 from flota.specs.stability import Stuck
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.stacks import changes, records
+from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_pb2 import StackChange, StackEvent, StackRun
 
@@ -58,10 +59,10 @@ class Runner:
         failure: Exception | None = None
         while (run := self._store.stack_runs.get(self._id)) is not None and not run.finished:
             try:
-                await (self._fail(failure) if failure else self._next(run))
+                await (self._fail(run, failure) if failure else self._next(run))
             except _Ended:
                 return
-            except (Unavailable, OutOfSequence):
+            except (Unavailable, OutOfSequence, Conflict):
                 await asyncio.sleep(RETRY_DELAY)
             except Exception as error:
                 if failure:
@@ -79,7 +80,7 @@ class Runner:
             case StackChange.ACTION_WAIT_FOR_DEPENDENCIES:
                 await self._wait_for_dependencies(run, change)
             case StackChange.ACTION_RECORD_REVISION:
-                await self._record_revision(run, change)
+                await self._record_revision(run)
             case StackChange.ACTION_WAIT_FOR_CONVERGENCE:
                 await self._wait_for_convergence(run)
             case StackChange.ACTION_WAIT_FOR_TASKS:
@@ -125,22 +126,39 @@ class Runner:
         run.events.extend(StackEvent(kind=StackEvent.KIND_WARNING, text=text) for text in self._unreported)
         return run
 
-    async def _fail(self, error: Exception) -> None:
+    async def _fail(self, seen: StackRun, error: Exception) -> None:
         failure = str(error) or type(error).__name__
+        # A failed wait for dependencies has named them.
+        if seen.pending_services and not isinstance(error, Stuck):
+            failure += f"; {changes.not_deployed(seen.pending_services)}"
+        if seen.exclusive and any(event.counts_as for event in seen.events):
+            await self._record_partial_deploy(seen)
 
         def change(tx: Transaction) -> None:
             run = self._own_copy(tx)
-            if _waits_for_convergence(tx, run):
-                _set_outcome(tx, run, failure)
+            if run.exclusive or _waits_for_convergence(tx, run):
+                history.set_outcome(tx, run, failure)
             if isinstance(error, Stuck):
                 run.failed_task_id = error.task_id
                 run.advice.extend(error.advice)
-            # A failed wait for dependencies has named them.
-            left = run.pending_services and not isinstance(error, Stuck)
-            lock.finish(tx, run, f"{failure}; {changes.not_deployed(run.pending_services)}" if left else failure)
+            lock.finish(tx, run, failure)
             tx.update(run)
 
         await self._store.update(change)
+
+    async def _record_partial_deploy(self, seen: StackRun) -> None:
+        """Without a revision the history would not show the failure, and a rollback would go back two deploys."""
+        revision = await history.revision_of(self._store, seen, self._clock.now())
+
+        def change(tx: Transaction) -> None:
+            run = self._own_copy(tx)
+            # An older client that has taken over may have chosen the same number.
+            if revision is not None and lock.older_clients_lock(tx, run.stack) is None:
+                history.record(tx, run, revision, new_id(self._operations.rng))
+                tx.update(run)
+
+        with suppress(TransactionTooLarge):
+            await self._store.update(change)
 
     async def _write(self, seen: StackRun, group: list[StackChange]) -> None:
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
@@ -165,13 +183,21 @@ class Runner:
             self._unreported += [f"service {one.spec.annotations.name}: {text}" for one, text in found]
 
     async def _begin_wait(self, seen: StackRun, event: StackEvent | None) -> None:
+        if seen.waiting:
+            return
+        # A rollback may take over during the wait, and must go to the revision before this deploy.
+        revision = await history.revision_of(self._store, seen, self._clock.now()) if seen.exclusive else None
+
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
-            if not run.waiting and event is not None:
+            if run.waiting:
+                return
+            if event is not None:
                 run.events.append(event)
+            if revision is not None:
+                history.record(tx, run, revision, op.new_id())
             run.waiting = True
 
-        if not seen.waiting:
-            await self._commit(seen, step, advance=0)
+        await self._commit(seen, step, advance=0)
 
     async def _renewing(self, wait: Awaitable[None]) -> None:
         """Wait, and renew the lock meanwhile: older clients would take it over."""
@@ -224,24 +250,14 @@ class Runner:
             event = changes.convergence_event(services)
             await self._begin_wait(run, event)
         await self._until_converged(run, [(each, Goal.STABLE) for each in run.deployed if each.id in event.waits_for])
-        await self._commit(run, lambda tx, op, run: _set_outcome(tx, run, records.CONVERGED))
+        await self._commit(run, lambda tx, op, run: history.set_outcome(tx, run, records.CONVERGED))
 
-    async def _record_revision(self, seen: StackRun, change: StackChange) -> None:
-        past = history.revisions(self._store, seen.stack)
-        summary = records.summary_of(event.counts_as for event in seen.events if event.counts_as)
-        revision = None
-        if change.revision:
-            revision = await asyncio.to_thread(records.next_revision, change.revision, past, summary, self._clock.now())
+    async def _record_revision(self, seen: StackRun) -> None:
+        revision = await history.revision_of(self._store, seen, self._clock.now())
 
         def step(tx: Transaction, op: Operation, run: StackRun) -> None:
-            if revision is not None and revision.id:
-                history.adopt(tx, revision.id, op.new_id())
-                run.revision_id = revision.id
-            elif revision is not None:
-                new = copy.deepcopy(revision)
-                new.id = run.revision_id = op.new_id()
-                tx.create(new)
-                history.drop_oldest(tx, run.stack)
+            if revision is not None:
+                history.record(tx, run, revision, op.new_id())
             lock.release(tx, run)
 
         await self._commit(seen, step)
@@ -316,8 +332,8 @@ def _apply(tx: Transaction, op: Operation, run: StackRun, change: StackChange) -
     before = tx.services.get(change.object_id)
     try:
         service = write(tx, op, change)
-    except Unproven:
-        raise
+    except Unproven as error:
+        raise FailedPrecondition(f"{what}: {error}, which was not required when the deploy began") from None
     except FlotaError as error:
         raise type(error)(f"{what}: {error}") from None
     changed = service is None or service != before
@@ -332,17 +348,3 @@ def _try_removal(tx: Transaction, op: Operation, kind: str, id: str) -> None:
     """A removal whose failure does not end the transaction, and so must not be in its audit records."""
     with op.unrecorded_on_error():
         remove(tx, op, kind, id)
-
-
-def _set_outcome(tx: Transaction, run: StackRun, outcome: str) -> None:
-    stored = tx.stack_revisions.get(run.revision_id)
-    if stored is None:
-        return
-    later = [each.number for each in tx.stack_revisions.by("stack", run.stack) if each.number > stored.number]
-    if later:
-        # What the services do now says nothing about this revision.
-        outcome = stored.outcome or f"superseded by revision {min(later)}"
-    if stored.outcome != records.short_outcome(outcome):
-        revision = copy.deepcopy(stored)
-        revision.outcome = records.short_outcome(outcome)
-        tx.update(revision)

@@ -1,8 +1,10 @@
 """Applies one change of a plan through `operations/`: on a trial transaction first, and later for real."""
 
 import copy
+from collections.abc import Iterable
 
 from flota.manager.operations import Operation, files, networks, services
+from flota.manager.operations.signatures import Proofs, Wanted
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.stacks.changes import CREATE, REMOVE, UPDATE
@@ -15,6 +17,7 @@ def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None
     if change.action == REMOVE:
         remove(tx, op, change.kind, change.object_id)
         return None
+    op.proofs.update({Wanted(each.image, tuple(each.keys)): each.pinned for each in change.proofs})
     updates = change.action == UPDATE
     match change.WhichOneof("content"):
         case "service" if updates:
@@ -36,6 +39,16 @@ def write(tx: Transaction, op: Operation, change: StackChange) -> Service | None
                 f"this manager does not know the change of {change.kind} {change.name}: upgrade flota"
             )
     return None
+
+
+def add_proofs(changes: Iterable[StackChange], proofs: Proofs) -> None:
+    """Store verified signatures with the changes that need them, so that a run asks no registry."""
+    by_image = {wanted.image: (wanted, pinned) for wanted, pinned in proofs.items()}
+    for change in changes if proofs else ():
+        container = change.service.task.container
+        for image in {container.image, *(mount.source for mount in container.mounts)} & by_image.keys():
+            wanted, pinned = by_image[image]
+            change.proofs.add(image=image, keys=wanted.keys, pinned=pinned)
 
 
 def _update_service(tx: Transaction, op: Operation, change: StackChange) -> Service:

@@ -182,6 +182,7 @@ class StoredRevision(_message.Message):
     NUMBER_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     CONTENT_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     number: _builtins.int
@@ -189,6 +190,8 @@ class StoredRevision(_message.Message):
     """"converged", or why not; empty when nobody waited."""
     content: _builtins.bytes
     """The StackRevision, compressed with zlib."""
+    incomplete: _builtins.bool
+    """Its deploy has not reached all services. The next revision replaces it, so that no rollback returns to it."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     def __init__(
@@ -200,10 +203,11 @@ class StoredRevision(_message.Message):
         number: _builtins.int = ...,
         outcome: _builtins.str = ...,
         content: _builtins.bytes = ...,
+        incomplete: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "id", b"id", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "id", b"id", "incomplete", b"incomplete", "meta", b"meta", "number", b"number", "outcome", b"outcome", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -358,6 +362,33 @@ class StackChange(_message.Message):
     """Removes the versions of secrets and configs that no kept revision needs."""
     ACTION_REMOVE_HISTORY: StackChange.Action.ValueType  # 10
 
+    @_typing.final
+    class SignatureProof(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        IMAGE_FIELD_NUMBER: _builtins.int
+        KEYS_FIELD_NUMBER: _builtins.int
+        PINNED_FIELD_NUMBER: _builtins.int
+        image: _builtins.str
+        pinned: _builtins.str
+        """The image with the digest that is signed."""
+        @_builtins.property
+        def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+            """The public keys of which one had to have signed it."""
+
+        def __init__(
+            self,
+            *,
+            image: _builtins.str = ...,
+            keys: _abc.Iterable[_builtins.bytes] | None = ...,
+            pinned: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["image", b"image", "keys", b"keys", "pinned", b"pinned"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ACTION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
@@ -373,6 +404,7 @@ class StackChange(_message.Message):
     DEPENDENCIES_FIELD_NUMBER: _builtins.int
     SERVICE_IDS_FIELD_NUMBER: _builtins.int
     STOPPED_IS_ENOUGH_FIELD_NUMBER: _builtins.int
+    PROOFS_FIELD_NUMBER: _builtins.int
     action: Global___StackChange.Action.ValueType
     kind: _builtins.str
     name: _builtins.str
@@ -400,6 +432,10 @@ class StackChange(_message.Message):
     def dependencies(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Dependency]: ...
     @_builtins.property
     def service_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def proofs(self) -> _containers.RepeatedCompositeFieldContainer[Global___StackChange.SignatureProof]:
+        """For the images of `service`, as verified when the run was accepted."""
+
     def __init__(
         self,
         *,
@@ -418,10 +454,11 @@ class StackChange(_message.Message):
         dependencies: _abc.Iterable[_types_pb2.Dependency] | None = ...,
         service_ids: _abc.Iterable[_builtins.str] | None = ...,
         stopped_is_enough: _builtins.bool = ...,
+        proofs: _abc.Iterable[Global___StackChange.SignatureProof] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["service", "network", "secret", "config", "revision"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
@@ -596,6 +633,7 @@ class StackRun(_message.Message):
     REVISION_ID_FIELD_NUMBER: _builtins.int
     FAILED_TASK_ID_FIELD_NUMBER: _builtins.int
     ADVICE_FIELD_NUMBER: _builtins.int
+    OWNS_REVISION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     stack: _builtins.str
     address: _builtins.str
@@ -613,6 +651,8 @@ class StackRun(_message.Message):
     """The StoredRevision that gets the outcome."""
     failed_task_id: _builtins.str
     """With a failure: the task whose logs may explain it, and what the user can do."""
+    owns_revision: _builtins.bool
+    """This run has added the revision `revision_id`, and updates it until all services are deployed."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -659,10 +699,11 @@ class StackRun(_message.Message):
         revision_id: _builtins.str = ...,
         failed_task_id: _builtins.str = ...,
         advice: _abc.Iterable[_builtins.str] | None = ...,
+        owns_revision: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "owner", b"owner", "stall_timeout", b"stall_timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "meta", b"meta", "owner", b"owner", "pending_services", b"pending_services", "position", b"position", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "advice", b"advice", "batch_ids", b"batch_ids", "deployed", b"deployed", "events", b"events", "exclusive", b"exclusive", "failed_task_id", b"failed_task_id", "failure", b"failure", "finished", b"finished", "id", b"id", "meta", b"meta", "owner", b"owner", "owns_revision", b"owns_revision", "pending_services", b"pending_services", "position", b"position", "revision_id", b"revision_id", "stack", b"stack", "stall_timeout", b"stall_timeout", "started_by", b"started_by", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,7 +13,8 @@ from flota.client.stacks import logs as stack_logs
 from flota.manager.access.owners import caller_of
 from flota.manager.controllers.stacks import lock, loop, runner
 from flota.rpc.auth.callers import set_caller
-from flota.rpc.errors import InvalidArgument, OutOfSequence, PermissionDenied, Undecided
+from flota.rpc.errors import InvalidArgument, OutOfSequence, PermissionDenied, Unavailable, Undecided
+from flota.stacks import model, records
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.stack import translate
 from flota.v1.control_pb2 import RemoveConfigRequest
@@ -22,6 +23,8 @@ from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest,
 from flota.v1.users_pb2 import Owner, UserRole
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
+from tests.unit.control.test_signatures import ONE, Registry, require
+from tests.unit.images.signing import SigningKey
 from tests.unit.stacks.help import project
 
 WEB = "services: {{web: {{image: 'web:{0}', secrets: [key]}}}}\nsecrets: {{key: {{content: v{0}}}}}"
@@ -143,6 +146,100 @@ def test_a_revision_is_not_credited_with_the_convergence_of_a_later_one(working:
         "2 ",
         "1 superseded by revision 2",
     ]
+
+
+def history(flota: Flota) -> list[str]:
+    return flota("stack", "history", "--no-trunc", "--format", "{{.Revision}}|{{.Changes}}|{{.Outcome}}", "shop").lines
+
+
+def db_image(daemon: Daemon) -> str:
+    return daemon.cluster.service("shop_db").spec.task.container.image
+
+
+def test_a_rollback_undoes_the_deploy_that_waits_half_way(
+    swarm: Daemon, flota: Flota, deploy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deploy("services: {db: {image: 'db:1'}}")
+    deploy("services: {db: {image: 'db:2'}}")
+    until_run(swarm, call(swarm, "ApplyStack", request(WAITING)).run_id, lambda run: run.waiting)
+    monkeypatch.setattr(lock, "_RECONNECT_SECONDS", 0)
+    assert flota("stack", "rollback", "-d", "shop").status == 0
+    assert db_image(swarm) == "db:2"
+    assert history(flota)[0] == "4|1 service changed|"
+
+
+def test_the_history_shows_a_deploy_that_stopped_half_way(working: Daemon, flota: Flota, deploy) -> None:
+    text = WAITING.replace("image: db", "image: db, deploy: {placement: {constraints: [node.id==no]}}")
+    asked = request(text)
+    asked.options.stall_timeout.FromMilliseconds(100)
+    for _ in range(2):
+        until_run(working, call(working, "ApplyStack", asked).run_id, lambda run: run.finished)
+        (line,) = history(flota)
+        assert line.startswith("1|1 service created, 1 network created|nothing has moved for 100ms")
+    deploy(text)
+    assert history(flota) == ["2|1 service created|"], "no rollback returns to the incomplete revision"
+
+
+def test_a_deploy_that_waits_adds_one_revision(swarm: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock, "_RECONNECT_SECONDS", 0)
+    for text in (WAITING, WAITING.replace("image: db", "image: 'db:2'")):
+        id = call(swarm, "ApplyStack", request(text)).run_id
+        until_run(swarm, id, lambda run: run.waiting)
+    assert history(flota) == ["2|1 service changed|"]
+    swarm.work()
+    until_run(swarm, id, lambda run: not run.exclusive)
+    assert history(flota) == ["2|1 service changed, 1 service created|"]
+    assert not any(each.incomplete for each in swarm.cluster.store.stack_revisions)
+
+
+def test_a_deploy_whose_port_is_taken_meanwhile_is_in_the_history(swarm: Daemon, flota: Flota) -> None:
+    text = "services: {db: {image: db}, a: {image: a, depends_on: [db], ports: ['80:80']}}"
+    id = call(swarm, "ApplyStack", request(text)).run_id
+    until_run(swarm, id, lambda run: run.waiting)
+    assert flota("service", "create", "-d", "--name", "other", "-p", "80:80", "x").status == 0
+    swarm.work()
+    failure = until_run(swarm, id, lambda run: run.finished).failure
+    assert failure.endswith("; shop_a is not deployed")
+    assert history(flota) == [f"1|1 service created, 1 network created|{failure}"]
+
+
+def test_an_accepted_deploy_needs_no_registry_for_signatures(swarm: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    key, registry = SigningKey(), Registry()
+    registry.signed[ONE] = [key.sign(ONE)]
+    swarm.operations.registry = registry
+    swarm.run(require(swarm.cluster, example_com=key.public))
+    id = call(swarm, "ApplyStack", request(WAITING.replace("image: web", "image: example.com/app"))).run_id
+    until_run(swarm, id, lambda run: run.waiting)
+
+    async def down(reference: str, auth: str) -> None:
+        raise Unavailable("the registry does not answer")
+
+    monkeypatch.setattr(registry, "signatures", down)
+    swarm.work()
+    assert not until_run(swarm, id, lambda run: not run.exclusive).failure
+    assert image(swarm) == f"example.com/app:latest@{ONE}"
+
+
+def test_adopted_revisions_are_limited_too(swarm: Daemon, deploy, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inventory, "_LEVEL", 5)
+    monkeypatch.setattr(loop, "KEEP_SECONDS", 0)
+    # An older client of an operator may not remove revisions.
+    monkeypatch.setattr("flota.manager.controllers.stacks.history.remove_as_config", lambda *_: None)
+    for number in range(records.KEPT + 1):
+        deploy(f"services: {{web: {{image: 'web:{number}'}}}}")
+    swarm.until(lambda: not names(swarm, "configs"))
+    assert sorted(each.number for each in swarm.cluster.store.stack_revisions) == list(range(2, records.KEPT + 2))
+
+
+def test_the_client_deploys_a_stack_that_is_too_large_for_the_leader(
+    swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(model, "MAX_OBJECTS", 2)
+    (tmp_path / "compose.yml").write_text(WEB.format(1))
+    done = flota("stack", "deploy", "-d", "-c", str(tmp_path / "compose.yml"), "shop")
+    assert done.status == 0
+    assert "this client deploys it" in done.err
+    assert (image(swarm), list(swarm.cluster.store.stack_runs)) == ("web:1", [])
 
 
 def test_a_run_ends_when_its_user_is_removed(swarm: Daemon) -> None:

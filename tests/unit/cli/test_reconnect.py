@@ -1,0 +1,56 @@
+"""Streams are reopened after a change of leader, however long they were quiet before."""
+
+import asyncio
+from types import SimpleNamespace
+
+import grpc
+import pytest
+
+from flota.client import logs, reconnect
+from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsMessage
+
+LOST = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+
+
+@pytest.fixture
+async def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Time that passes only when a test says so."""
+    clock = SimpleNamespace(now=1000.0)
+    loop = SimpleNamespace(time=lambda: clock.now)
+    monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=loop.time))
+    monkeypatch.setattr(logs, "_RETRY_SECONDS", 0)
+    monkeypatch.setattr(reconnect, "asyncio", SimpleNamespace(get_running_loop=lambda: loop, sleep=asyncio.sleep))
+    monkeypatch.setattr(reconnect, "_RETRY_SECONDS", 0)
+    return clock
+
+
+async def test_a_quiet_watch_is_retried_for_30_seconds_after_its_loss(clock: SimpleNamespace) -> None:
+    attempts = []
+
+    async def read(hear) -> bool:
+        if not attempts:
+            hear()
+        clock.now += 20 if attempts else 3600
+        attempts.append(clock.now)
+        raise LOST
+
+    with pytest.raises(grpc.aio.AioRpcError):
+        await reconnect.until_true(read)
+    assert attempts == [4600, 4620, 4640]
+
+
+@pytest.mark.parametrize("answers", [0, 1])
+async def test_quiet_logs_are_retried_for_30_seconds_after_their_loss(clock: SimpleNamespace, answers: int) -> None:
+    attempts = []
+
+    async def subscribe(request):
+        for _ in range(0 if attempts else answers):
+            yield SubscribeLogsMessage()
+        clock.now += 20 if attempts else 3600
+        attempts.append(clock.now)
+        raise LOST
+
+    session = SimpleNamespace(logs=SimpleNamespace(SubscribeLogs=subscribe))
+    with pytest.raises(grpc.aio.AioRpcError):
+        await logs.follow(session, LogSelector(), LogOptions(follow=True), logs._Collector())
+    assert attempts == [4600, 4620, 4640]
