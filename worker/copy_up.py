@@ -1,13 +1,17 @@
 """Copies an image's directory into a new volume: a separate program, run in the volume.
 
-    python -m flota.worker.copy_up CONTENT VOLUME [USER-NAMESPACE]
+    python -m flota.worker.copy_up CONTENT TOKEN VOLUME [USER-NAMESPACE]
 
 Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume:
 it is this program's root directory, so their symbolic links cannot lead out of it, and their files are not overwritten.
+
+The copy is made in a directory of its own inside the volume, which is renamed when it is whole; then its entries are
+moved up. Nothing is ever deleted but what is below these two names, which TOKEN makes unique.
 """
 
 import errno
 import os
+import shutil
 import stat
 import sys
 from collections.abc import Iterator
@@ -19,11 +23,52 @@ from flota.worker.images.attributes import chown, copy_attributes, set_time
 _CHUNK = 1 << 20
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_PREFIX = ".flota-fill-"
 
 
-def fill(content: int) -> None:
+def has_data(directory: str | os.PathLike[str]) -> bool:
+    """Whether a volume has anything but unfinished copies, which may be another node's on a share. Raises OSError."""
+    with os.scandir(directory) as entries:
+        return any(not entry.name.startswith(_PREFIX) for entry in entries)
+
+
+def fill(content: int, token: str) -> None:
+    """Fill the root directory if it is empty, or finish the attempt with the same token. Raises OSError."""
+    partial, whole = f"/{_PREFIX}{token}.partial", f"/{_PREFIX}{token}"
+    if os.path.lexists(partial):
+        shutil.rmtree(partial)
+    if not os.path.lexists(whole):
+        if has_data("/"):
+            return
+        os.mkdir(partial, 0o700)
+        try:
+            os.chdir(partial)
+            _copy_tree(content)
+            os.chdir("/")
+            if has_data("/"):
+                return
+            copy_attributes(content, "/")
+            os.rename(partial, whole)
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+    for name in os.listdir(whole):
+        _move(f"{whole}/{name}", f"/{name}")
+    shutil.rmtree(whole)
+    set_time("/", os.fstat(content).st_mtime_ns)
+
+
+def _move(source: str, target: str) -> None:
+    """Never replaces `target`. NFS has no RENAME_NOREPLACE, and directories and some shares have no hard links."""
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except OSError:
+        if not os.path.lexists(target):
+            os.rename(source, target)
+
+
+def _copy_tree(content: int) -> None:
     """Copy the directory `content`, a descriptor, into the current one. Raises OSError."""
-    directories = ["."]
+    directories = []
     known: dict[tuple[int, int], str] = {}
     for folder, inner, files, here in os.fwalk(".", dir_fd=content):
         for name in [*inner, *files]:
@@ -100,8 +145,8 @@ if __name__ == "__main__":
     try:
         opened = os.open(sys.argv[1], _DIRECTORY)
         os.umask(0)
-        enter(*sys.argv[2:])
-        fill(opened)
+        enter(*sys.argv[3:])
+        fill(opened, sys.argv[2])
     except OSError as failure:
         print(failure, file=sys.stderr)
         sys.exit(1)

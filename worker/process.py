@@ -80,6 +80,7 @@ from flota.worker.tasks.state_machine import is_over
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.tasks.template import NodeFacts, as_it_runs
 from flota.worker.volume_calls import VolumeCalls
+from flota.worker.volume_users import ServiceUsers, service_users
 from flota.worker.volumes import Volumes
 
 _log = structlog.get_logger("worker")
@@ -175,6 +176,7 @@ class Worker:
         self.handover = Handover(run, self._tasks, self._containers, self._is_connected, self._refresh_description)
         # While the machine is a member of a cluster.
         self._enrolment: Enrolment | None = None
+        self._runtime.volumes.service_users = self._volume_users
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start with this configuration; `stack` ends it.
@@ -332,6 +334,13 @@ class Worker:
 
     async def _credentials(self, task_id: str) -> str:
         return await self._enrolment.session.registry_auth(task_id) if self._enrolment is not None else ""
+
+    async def _volume_users(self, names: list[str]) -> ServiceUsers:
+        if not self.config.identity_directory or not names:
+            return ServiceUsers()
+        if self._enrolment is None:
+            return ServiceUsers(doubt="the worker is starting")
+        return await service_users(names, self._enrolment.session.volume_users, self.tasks)
 
     async def _attach_network(self, request: AttachNetworkRequest) -> str:
         if self._enrolment is None:

@@ -47,7 +47,12 @@ class VolumeCalls(EventSource):
 
     async def ListVolumes(self, request: ListVolumesRequest, context: Any) -> ListVolumesResponse:
         """Those of this node."""
-        return ListVolumesResponse(volumes=await asyncio.to_thread(self._wanted, request))
+        volumes = await asyncio.to_thread(self._wanted, request)
+        named = await self.volumes.service_users([volume.name for volume in volumes])
+        for volume in volumes:
+            volume.services.extend(sorted(named.services.get(volume.name, ())))
+            volume.services_unknown = bool(named.doubt) and ANONYMOUS not in volume.labels
+        return ListVolumesResponse(volumes=volumes)
 
     async def RemoveVolume(self, request: RemoveVolumeRequest, context: Any) -> RemoveVolumeResponse:
         """Raises NotFound, FailedPrecondition (in use), Internal."""
@@ -62,7 +67,10 @@ class VolumeCalls(EventSource):
         return RemoveVolumeResponse()
 
     async def PruneVolumes(self, request: PruneVolumesRequest, context: Any) -> PruneVolumesResponse:
-        """Those that nothing uses, as Docker has it only those without a name if not `all`. Raises Internal."""
+        """Those that nothing uses, as Docker has it only those without a name if not `all`.
+
+        Raises Unavailable, Internal.
+        """
         sizes: dict[str, int] = {}
 
         def wanted(volume: Volume) -> bool:

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from flota.specs.rules.mounts import DRIVER_OPTIONS
 from flota.worker.runtime import processes
 from flota.worker.runtime.container import ContainerError
 
-OPTIONS = ("type", "device", "o")
 _LIMIT = 30.0
 _WINDOWS = ("cifs", "smb3")
 _HELPERS = "/sbin:/usr/sbin:/usr/local/sbin"
@@ -33,7 +33,7 @@ _CREDENTIALS = {
 
 async def mount(name: str, wanted: Mapping[str, str], data: Path) -> None:
     """Mount for volume `name` at `data`. Raises ContainerError."""
-    kind, device, options = (wanted.get(key, "") for key in OPTIONS)
+    kind, device, options = (wanted.get(key, "") for key in DRIVER_OPTIONS)
     if kind.startswith("nfs"):
         options = await _with_address(name, options)
     with ExitStack() as stack:

@@ -3,7 +3,8 @@
     STATE/volumes/NAME/volume.json   labels, driver options, when it was made
                       /_data         what containers see; with driver options, what those mount
                       /users/ID      an empty file for each container that uses it
-                      /filling       exists while an image's content is copied in
+                      /filling       the token of a copy of an image's content that is not finished (copy_up.py)
+                      /trial         where changed driver options are tried
 
 A volume is created at its first use and stays until it is removed.
 """
@@ -12,24 +13,27 @@ import asyncio
 import os
 import re
 import secrets
-import shutil
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
 from flota.base.stored import Unreadable, json_text, read_json, to_dataclass
-from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
+from flota.specs.rules.mounts import fault_of_options
 from flota.v1.types_pb2 import Driver, Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories, volume_mounts
+from flota.worker.copy_up import has_data
 from flota.worker.images.files import write_durably
-from flota.worker.runtime import mounts, processes
+from flota.worker.runtime import mounts, processes, shares
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.volume_users import ServiceUsers, no_services
 
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
@@ -67,6 +71,7 @@ class Volumes:
 
     def __init__(self, directory: Path) -> None:
         self.changed: Callable[[], None] = lambda: None
+        self.service_users: Callable[[list[str]], Awaitable[ServiceUsers]] = no_services
         self._directory = directory
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -77,18 +82,25 @@ class Volumes:
         for file in self._directory.glob("*/volume.json"):
             file.chmod(0o600)
 
-    async def use(self, user: str, mount: Mount, content: Path, users: UserNamespace | None = None) -> Path:
+    async def use(
+        self, user: str, mount: Mount, content: Path, users: UserNamespace | None = None, *, new_options: bool = False
+    ) -> Path:
         """The directory of the volume that `mount` names, created if needed; `user` uses it until `release`.
 
         `content` is the image's directory at the mount's target, which is copied into an empty volume; `users` is the
-        container's user namespace. Raises BadContainer, ContainerError.
+        container's user namespace. `new_options`: other driver options replace the volume's, instead of being refused.
+        Raises BadContainer, ContainerError.
         """
         name = mount.source
+        if new_options:
+            await self._take_over_options(mount)
         volume = await self.hold(user, mount)
         async with self._lock(name):
             data = self._directory / name / "_data"
             if volume.options and not await asyncio.to_thread(mounts.is_mounted, data):
                 await volume_mounts.mount(name, volume.options, data)
+            if volume.options:
+                await shares.until_it_answers(data)
             if not mount.volume_nocopy:
                 await copy_up(content, data, users)
             return data
@@ -110,8 +122,10 @@ class Volumes:
         for held in await asyncio.to_thread(self._used_by, user):
             async with self._lock(held.name):
                 (held / "users" / user).unlink(missing_ok=True)
-                if not any((held / "users").iterdir()):
-                    await asyncio.to_thread(mounts.unmount, held / "_data")
+                volume = self._read(held.name)
+                # A disk that an operator has mounted at a plain volume stays.
+                if volume is not None and volume.options and not self.users(held.name):
+                    await shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
 
     async def create(self, name: str, driver: Driver, labels: Mapping[str, str], user: str = "") -> Volume:
         """Create a volume, with a generated name if `name` is empty; an existing one is returned if its options match.
@@ -150,25 +164,71 @@ class Volumes:
         return set()
 
     async def remove(self, name: str) -> None:
-        """Delete a volume with its data. Raises VolumeNotFound, VolumeInUse, OSError."""
+        """Delete a volume with its data; of one with driver options only the record.
+
+        Raises VolumeNotFound, VolumeInUse, OSError.
+        """
+        self._check_unused(name)
+        if services := (await self.service_users([name])).services.get(name):
+            raise VolumeInUse(
+                f"volume {name} is used by service {', '.join(sorted(services))}: remove the service or its mount first"
+            )
+        await self._delete(name)
+
+    async def prune(self, wanted: Callable[[Volume], bool]) -> list[str]:
+        """Remove unused volumes for which `wanted` is true; returns their names. Raises Unavailable, OSError."""
+
+        def candidates() -> list[Volume]:
+            readable = (one for one in self.all() if not isinstance(one, BrokenVolume))
+            return [one for one in readable if not self.users(one.name) and wanted(one)]
+
+        volumes = await asyncio.to_thread(candidates)
+        named = await self.service_users([volume.name for volume in volumes])
+        if named.doubt and any(ANONYMOUS not in volume.labels for volume in volumes):
+            raise Unavailable(f"nothing was pruned, as only managers know which volumes services use: {named.doubt}")
+        gone = []
+        for volume in volumes:
+            if volume.name not in named.services:
+                with suppress(VolumeInUse, VolumeNotFound):
+                    await self._delete(volume.name)
+                    gone.append(volume.name)
+        return gone
+
+    def _check_unused(self, name: str) -> None:
+        if not _NAME.fullmatch(name) or self._read(name) is None:
+            raise VolumeNotFound(f"no such volume: {name}")
+        if users := self.users(name):
+            raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
+
+    async def _delete(self, name: str) -> None:
         async with self._lock(name):
-            if not _NAME.fullmatch(name) or self._read(name) is None:
-                raise VolumeNotFound(f"no such volume: {name}")
-            if users := self.users(name):
-                raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
-            await asyncio.to_thread(mounts.unmount_below, self._directory / name)
+            self._check_unused(name)
+            await shares.call(("unmount", name), partial(mounts.unmount_below, self._directory / name))
             await asyncio.to_thread(mounts.delete, self._directory / name)
         self.changed()
 
-    async def prune(self, wanted: Callable[[Volume], bool]) -> list[str]:
-        """Remove unused volumes for which `wanted` is true; returns their names. Raises OSError."""
-        gone = []
-        for volume in await asyncio.to_thread(self.all):
-            if not isinstance(volume, BrokenVolume) and wanted(volume) and not self.users(volume.name):
-                with suppress(VolumeInUse, VolumeNotFound):
-                    await self.remove(volume.name)
-                    gone.append(volume.name)
-        return gone
+    async def _take_over_options(self, mount: Mount) -> None:
+        """Give a volume whose data is elsewhere the mount's options, if they can be mounted. Raises ContainerError.
+
+        Containers that use it keep the mount that they have.
+        """
+        name = mount.source
+        _check_name(name)
+        wanted = _options(name, mount.volume_driver)
+        async with self._lock(name):
+            known = self._read(name)
+            if known is None or not known.options or not wanted or wanted == known.options:
+                return
+            trial = self._directory / name / "trial"
+            trial.mkdir(exist_ok=True)
+            try:
+                await volume_mounts.mount(name, wanted, trial)
+                # Not in a thread: a container that is being created must not find the directory between the two.
+                _replace_mount(trial, self.mountpoint(name))
+                await asyncio.to_thread(self._write, replace(known, options=wanted))
+            finally:
+                mounts.unmount(trial)
+        self.changed()
 
     def _add_user(self, name: str, user: str) -> None:
         users = self._directory / name / "users"
@@ -207,7 +267,10 @@ class Volumes:
         private_directories.directory(self._directory)
         (directory / "_data").mkdir(parents=True, exist_ok=True)
         (directory / "_data").chmod(0o755)
-        write_durably(directory / "volume.json", json_text(asdict(volume)))
+        self._write(volume)
+
+    def _write(self, volume: Volume) -> None:
+        write_durably(self._directory / volume.name / "volume.json", json_text(asdict(volume)))
 
     def _read(self, name: str) -> Volume | None:
         """None if there is no such volume."""
@@ -230,14 +293,15 @@ def _check_name(name: str) -> None:
 
 
 async def copy_up(content: Path, data: Path, users: UserNamespace | None = None) -> None:
-    """Copy an image's directory into an empty one, with owners, modes and all. Raises ContainerError.
+    """Copy an image's directory into an empty one, with owners, modes and all. Raises ContainerError, OSError.
 
-    `users` is the container's user namespace. An interrupted copy is started again.
+    `users` is the container's user namespace. An interrupted copy is finished, unless others have put files there.
     """
     marker = data.parent / "filling"
-    if await asyncio.to_thread(_is_complete, content, data, marker):
+    token = await shares.call(data, partial(_begin_filling, content, data, marker))
+    if not token:
         return
-    command = [sys.executable, "-P", "-m", _COPY_UP, str(content), str(data)]
+    command = [sys.executable, "-P", "-m", _COPY_UP, str(content), token, str(data)]
     if users is not None and (seen := users.inside(data)) != data:
         command[-1:] = [str(seen), str(users.path)]
     try:
@@ -249,31 +313,29 @@ async def copy_up(content: Path, data: Path, users: UserNamespace | None = None)
     marker.unlink()
 
 
-def _is_complete(content: Path, data: Path, marker: Path) -> bool:
-    if marker.exists():
-        for entry in os.scandir(data):
-            if entry.is_dir(follow_symlinks=False):
-                shutil.rmtree(entry)
-            else:
-                os.unlink(entry)
-    elif any(os.scandir(data)):
-        return True
+def _begin_filling(content: Path, data: Path, marker: Path) -> str:
+    """The token of the copy that is to be made or finished; empty if there is nothing to do."""
     if not content.is_dir():
-        marker.unlink(missing_ok=True)
-        return True
-    marker.touch()
-    return False
+        return ""
+    # The marker of earlier releases is empty: what their copy left cannot be told from a user's files, and stays.
+    if marker.exists() and (token := marker.read_text()):
+        return token
+    if has_data(data):
+        return ""
+    token = secrets.token_hex(8)
+    write_durably(marker, token.encode())
+    return token
+
+
+def _replace_mount(new: Path, data: Path) -> None:
+    mounts.unmount(data)
+    mounts.bind(new, data)
 
 
 def _options(name: str, driver: Driver) -> dict[str, str]:
     """The driver's options, checked. Raises BadContainer."""
     if driver.name not in _DRIVERS:
         raise BadContainer(f"invalid driver {driver.name!r} of volume {name}: this node has only local")
-    options = dict(driver.options)
-    allowed = ", ".join(volume_mounts.OPTIONS)
-    for key in options:
-        if key not in volume_mounts.OPTIONS:
-            raise BadContainer(f"unknown driver option {key!r} of volume {name}: one of {allowed}")
-    if options and not options.get("device"):
-        raise BadContainer(f"driver options of volume {name} without a device: type, device and o go together")
-    return options
+    if fault := fault_of_options(name, driver.options):
+        raise BadContainer(fault)
+    return dict(driver.options)

@@ -25,6 +25,7 @@ from flota.v1.objects_pb2 import Network, Node, Service, Task
 from flota.v1.task_states import is_terminal, short_name, task_name
 from flota.v1.types_pb2 import Volume
 from flota.v1.volume_labels import ANONYMOUS
+from flota.v1.volume_use import is_dangling
 
 T = TypeVar("T")
 # Whether an object matches the values of one filter; true when there are none.
@@ -224,7 +225,7 @@ BUILD_CACHE: Table[GetBuildCacheResponse] = {
 # GET /volumes, POST /volumes/prune
 
 VOLUMES: Table[Volume] = {
-    "dangling": lambda wanted, volume: wanted.flag("dangling") == (not volume.task_ids),
+    "dangling": lambda wanted, volume: wanted.flag("dangling") == is_dangling(volume),
     "driver": lambda wanted, volume: wanted.equals("driver", volume.driver or "local"),
     "label": lambda wanted, volume: wanted.labels("label", volume.labels),
     "name": lambda wanted, volume: wanted.matches("name", volume.name),

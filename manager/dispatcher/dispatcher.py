@@ -1,5 +1,6 @@
 """The Dispatcher service on the leader: calls, passed to the state of the term (term.py)."""
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from functools import partial
 from random import Random
@@ -11,6 +12,7 @@ from flota.manager.dispatcher.needed_images import NeededImages
 from flota.manager.dispatcher.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
+from flota.manager.dispatcher.volume_users import services_naming
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
@@ -29,6 +31,8 @@ from flota.v1.dispatcher_pb2 import (
     EndSessionResponse,
     GetRegistryAuthRequest,
     GetRegistryAuthResponse,
+    GetVolumeUsersRequest,
+    GetVolumeUsersResponse,
     HeartbeatRequest,
     HeartbeatResponse,
     ReportAnswer,
@@ -201,6 +205,16 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """Raises Unavailable."""
         await self._fresh()
         return GetNeededImagesResponse(references=await self._needed_images.among(request.references))
+
+    async def GetVolumeUsers(self, request: GetVolumeUsersRequest, context: Any) -> GetVolumeUsersResponse:
+        """Raises Unavailable."""
+        await self._fresh()
+        node, services = self._store.nodes.get(current_caller().node_id), list(self._store.services)
+        # Stored messages never change, so a thread may read them.
+        found = await asyncio.to_thread(services_naming, frozenset(request.names), services, node)
+        return GetVolumeUsersResponse(
+            users={name: GetVolumeUsersResponse.Users(services=users) for name, users in found.items()}
+        )
 
     async def GetImageAccess(self, request: GetImageAccessRequest, context: Any) -> GetImageAccessResponse:
         """Raises Unavailable."""

@@ -17,6 +17,7 @@ from flota.manager.operations.revisions import go_to, is_scaling, record, revisi
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
+from flota.manager.operations.volumes import check_volume_options
 from flota.manager.orchestrator import update_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
@@ -82,6 +83,7 @@ def update_service(
     _complete(tx, op, changed.spec, stored.spec)
     if changed.spec != stored.spec:
         _admit(tx, op, changed, stored)
+        check_volume_options(tx, changed.spec, stored)
     # Compared again: pinning a signed image may have led to the stored spec.
     if changed.spec == stored.spec and not update_status.is_paused(stored):
         return stored

@@ -15,6 +15,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 
 _SINCE_LEVEL = 4
+_PREPARED = (TaskState.TASK_STATE_READY, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING)
 
 
 def is_known_to_all(world: World) -> bool:
@@ -26,6 +27,18 @@ def is_known_to_all(world: World) -> bool:
 def has_place(task: Task) -> bool:
     """Whether the task has a node, or gets one when the task that it replaces has stopped."""
     return task.status.state >= TaskState.TASK_STATE_ASSIGNED or bool(task.room_after)
+
+
+def tries_volumes(new: Task, others: Iterable[Task]) -> bool:
+    """Whether the task has yet to show that changed driver options of a volume can be mounted."""
+    if new.status.state < TaskState.TASK_STATE_ASSIGNED or new.status.state in _PREPARED:
+        return False
+    drivers = {mount.source: mount.volume_driver for mount in new.spec.container.mounts if mount.volume_driver.options}
+    return any(
+        drivers.get(mount.source, mount.volume_driver) != mount.volume_driver
+        for old in others
+        for mount in old.spec.container.mounts
+    )
 
 
 def hand_over(service: Service, new: Task, others: Iterable[Task], world: World, why: str, by: str) -> Group:

@@ -179,7 +179,7 @@ class _Step:
         if not any(task.status.state >= TaskState.TASK_STATE_ASSIGNED for task in slot.live if task is not clean):
             return True
         if clean.standby or not self.plan.start_first:
-            return standby.has_place(clean)
+            return standby.has_place(clean) and not standby.tries_volumes(clean, slot.live)
         verdict = self.verdicts.get(slot.key)
         if verdict is not None and verdict.outcome is Outcome.FAILED and not has_no_room(clean):
             # The failure is borne: the update goes on all the same, once the task has had its time.

@@ -217,6 +217,10 @@ class Membership:
             _log.warning("managers do not say which images services need", reason=str(error))
             return None
 
+    async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
+        """The services that name each of these volumes. Raises FlotaError."""
+        return await self._now().volume_users(names)
+
     async def image_holders(self, reference: str) -> GetImageHoldersResponse:
         """Which nodes have an image. Raises FlotaError."""
         return await self._now().image_holders(reference)

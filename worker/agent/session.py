@@ -23,6 +23,7 @@ from flota.v1.dispatcher_pb2 import (
     ConfirmAssignmentsRequest,
     EndSessionRequest,
     GetRegistryAuthRequest,
+    GetVolumeUsersRequest,
     HeartbeatRequest,
     SessionMessage,
     SessionRequest,
@@ -142,6 +143,11 @@ class Session:
         """Those that services use or can be rolled back to. Raises FlotaError."""
         request = GetNeededImagesRequest(references=references)
         return list((await reply(self._stub.GetNeededImages(request, timeout=_FIRST_WORD_LIMIT))).references)
+
+    async def volume_users(self, names: list[str]) -> dict[str, list[str]]:
+        """The services that name each of these volumes. Raises FlotaError."""
+        answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_FIRST_WORD_LIMIT))
+        return {name: list(users.services) for name, users in answer.users.items()}
 
     async def image_holders(self, reference: str) -> GetImageHoldersResponse:
         """Which nodes have an image, by its id or a name with its tag. Raises FlotaError."""

@@ -9,6 +9,7 @@ This module does not decide whether a container may be created, and does not mon
 import asyncio
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from flota.base import small_files
@@ -17,7 +18,7 @@ from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
-from flota.worker.runtime import bundle, cdi, devices, monitor, mount_config, mounts, rootfs, rootfs_paths
+from flota.worker.runtime import bundle, cdi, devices, monitor, mount_config, mounts, rootfs, rootfs_paths, shares
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.container import BadContainer, Container, Log
@@ -129,7 +130,8 @@ class Maker:
         result = []
         for number, mount in enumerate(spec.mounts):
             if mount.type == Mount.TYPE_BIND:
-                result.append(await self.threads.call(partial(mount_config.bind, mount)))
+                result.append(await shares.call(Path(mount.source), partial(mount_config.bind, mount)))
+                await shares.until_it_answers(Path(mount.source))
             elif mount.type == Mount.TYPE_TMPFS:
                 result.append(mount_config.tmpfs(mount))
             elif mount.type == Mount.TYPE_IMAGE:
@@ -167,7 +169,9 @@ class Maker:
         users = self._users_of(container)
         content = rootfs_paths.resolve(paths.rootfs, mount_config.target(mount.target))
         if mount.source:
-            data = await self.volumes.use(container.id, mount, content, users)
+            data = await self.volumes.use(
+                container.id, mount, content, users, new_options=bool(container.task.service_id)
+            )
         elif mount.HasField("volume_driver"):
             raise BadContainer(f"invalid mount at {mount.target}: driver options need a volume with a name")
         else:

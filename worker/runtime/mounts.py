@@ -62,6 +62,11 @@ def unmount(target: Path) -> None:
             raise OSError(number, os.strerror(number), str(target))
 
 
+def bind(source: Path, target: Path) -> None:
+    """Mount the tree at `source` at `target`, too. Raises OSError."""
+    mount(str(source), target, "", _MS_BIND | _MS_REC)
+
+
 def secret_tmpfs(target: Path, size: int, *, again: bool = False) -> None:
     """Mount a tmpfs that is never swapped out, if the kernel supports that. Raises OSError.
 
@@ -177,7 +182,7 @@ def delete(directory: Path) -> None:
 
 def below(directory: Path) -> list[Path]:
     """Mount points at or below `directory` in this mount namespace, deepest first."""
-    place = str(directory)
+    place = str(_as_listed(directory))
     prefix, escaped = f"{place}/", re.sub(r"[ \t\n\\]", lambda match: f"\\{ord(match[0]):03o}", place)
     with open("/proc/self/mountinfo") as file:
         text = file.read()
@@ -193,7 +198,12 @@ def below(directory: Path) -> list[Path]:
 
 def is_mounted(path: Path) -> bool:
     """Whether `path` is a mount point, also of a bind within the same file system."""
-    return path in below(path)
+    return _as_listed(path) in below(path)
+
+
+def _as_listed(path: Path) -> Path:
+    """The kernel lists mounts without symbolic links. The path itself, perhaps a hung share, is not looked at."""
+    return Path(os.path.realpath(path.parent), path.name)
 
 
 def shared(path: Path) -> bool:

@@ -7,7 +7,7 @@
                  network     /etc/hosts, hostname and resolv.conf, writable in the container: a small tmpfs
     STATE/tasks/ID/          log
                    upper, work   the overlay's writable layer
-                   volumes/N     anonymous volumes; removed with the container
+                   volumes/N     anonymous volumes; they stay as long as the log
     STATE/skeleton           the layer below every image: mount points
 
 RUN is usually in memory, and as little as possible is created on the disk, where a new file costs ten times as much.

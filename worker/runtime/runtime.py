@@ -222,7 +222,7 @@ class Runtime:
         return self._paths(container_id).log
 
     def anonymous_volumes(self, container_id: str) -> Path:
-        """The directory of its anonymous volumes, which are removed with it."""
+        """The directory of its anonymous volumes, which stay as long as its log."""
         return self._paths(container_id).state / "volumes"
 
     async def create(self, container: Container) -> None:
@@ -462,9 +462,9 @@ class Runtime:
         return await self._in_thread(rootfs.renew_files, self._paths(container_id), files)
 
     async def remove(self, container_id: str, *, keep_log: bool = False, keep_files: bool = False) -> None:
-        """Remove a container with all its files, except its log, or all that it wrote; a running one is killed.
+        """Remove a container with all its files, except its log and anonymous volumes, or all that it wrote.
 
-        No error if it does not exist.
+        A running one is killed. No error if it does not exist.
 
         Raises ContainerError when something of it cannot be removed; a retry may help.
         """
@@ -502,6 +502,10 @@ class Runtime:
         for name in sorted(set(os.listdir(self._states)) - traces - again):
             # The bundle was in memory and is gone after a reboot. The log is still useful.
             found[name] = Record.lost() if self._paths(name).log.exists() else None
+        for name in found.keys() - again:
+            if found[name] is None and self.anonymous_volumes(name).exists():
+                # Only its task's controller knows whether these may go.
+                found[name] = Record.lost()
         return found
 
     def _follow(self, container_id: str, record: Record, rule: Rule | None) -> Monitored:
@@ -558,8 +562,9 @@ class Runtime:
     def _delete(self, container_id: str, keep_log: bool, keep_files: bool) -> None:
         paths = self._paths(container_id)
         mounts.unmount_directories(paths.bundle)
-        kept = keep_log and paths.log.exists()
-        disk = [one for one in paths.state.iterdir() if one.is_dir()] if kept else [paths.state]
+        volumes = self.anonymous_volumes(container_id)
+        kept = keep_log and (paths.log.exists() or volumes.exists())
+        disk = [one for one in paths.state.iterdir() if one.is_dir() and one != volumes] if kept else [paths.state]
         if keep_files:
             disk = []
         for directory in (self._program.state_root / container_id, *disk, paths.bundle):

@@ -3,12 +3,12 @@
 Without this a copy into a volume would land in the directory below it, and be hidden once the container runs.
 """
 
-import asyncio
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.runtime import mount_config, mounts, rootfs_paths
+from flota.worker.runtime import mount_config, mounts, rootfs_paths, shares
 from flota.worker.runtime.container import BadContainer
 from flota.worker.volumes import Volumes
 
@@ -25,7 +25,8 @@ async def mount_all(
         if mount.type == Mount.TYPE_VOLUME and mount.source:
             source = await volumes.use(container_id, mount, place)
         elif mount.type == Mount.TYPE_BIND:
-            source = Path((await asyncio.to_thread(mount_config.bind, mount)).source)
+            source = Path((await shares.call(Path(mount.source), partial(mount_config.bind, mount))).source)
+            await shares.until_it_answers(source)
         else:
             # What is in memory is gone, and images are read from their own files.
             continue

@@ -5,30 +5,19 @@ golang, where `env`, `secret` and `config` also work. The available fields are t
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
-from flota.templates import Row, Strings, Template, TemplateError
+from flota.specs.task_templates import NodeFacts as NodeFacts
+from flota.specs.task_templates import template_data
+from flota.templates import Template, TemplateError
 from flota.v1.ids import container_id
 from flota.v1.network_options import HOST
 from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import ContainerSpec
-from flota.v1.task_states import task_name
-from flota.v1.types_pb2 import Mount, Platform
+from flota.v1.types_pb2 import Mount
 from flota.worker.runtime.container import BadContainer
 from flota.worker.tasks.secret_files import SecretFiles
 
 _MARK = "{{"
-
-
-@dataclass
-class NodeFacts:
-    """The node's fields for templates. Id and labels change when it joins or leaves a cluster."""
-
-    id: str
-    hostname: str
-    platform: Platform
-    # The labels that managers know, as in placement constraints.
-    labels: Mapping[str, str] = field(default_factory=dict)
 
 
 def expanded(task: Task, node: NodeFacts) -> Task:
@@ -42,7 +31,7 @@ def expanded(task: Task, node: NodeFacts) -> Task:
         container.hostname = node.hostname if on_host else container_id(task.id)[:12]
     if not _has_templates(container):
         return result
-    data = _data(task, node)
+    data = template_data(task, node)
     container.hostname = _render("hostname", container.hostname, data)
     for index, entry in enumerate(container.env):
         name, equals, value = entry.partition("=")
@@ -71,7 +60,7 @@ def render_payload(what: str, text: str, task: Task, node: NodeFacts, payloads: 
         "config": lambda target: payloads.config(task, target).decode(errors="replace"),
     }
     try:
-        return Template(text, literal=True).render(_data(task, node), functions)
+        return Template(text, literal=True).render(template_data(task, node), functions)
     except TemplateError as error:
         raise BadContainer(f"invalid template in {what}: {error}") from None
 
@@ -99,26 +88,3 @@ def _render(what: str, text: str, data: Mapping[str, object]) -> str:
         return Template(text, literal=True).render(data)
     except TemplateError as error:
         raise BadContainer(f"invalid template {text!r} in {what}: {error}") from None
-
-
-def _data(task: Task, node: NodeFacts) -> Row:
-    return Row(
-        {
-            "Service": Row(
-                {
-                    "ID": task.service_id,
-                    "Name": task.service_annotations.name,
-                    "Labels": Strings(task.service_annotations.labels),
-                }
-            ),
-            "Node": Row(
-                {
-                    "ID": node.id,
-                    "Hostname": node.hostname,
-                    "Platform": Row({"OS": node.platform.os, "Architecture": node.platform.architecture}),
-                    "Labels": Strings(node.labels),
-                }
-            ),
-            "Task": Row({"ID": task.id, "Name": task_name(task), "Slot": str(task.slot or task.node_id)}),
-        }
-    )

@@ -80,7 +80,9 @@ def _may_pass(one: Placed, wanted: Filters) -> bool:
 
 def _passes(one: Placed, wanted: Filters) -> bool:
     """Whether it matches, with its node's data."""
-    return wanted.equals("dangling", ("false" if one.volume.task_ids else "true") if one.asked else "unknown")
+    from flota.v1.volume_use import is_dangling
+
+    return wanted.equals("dangling", ("true" if is_dangling(one.volume) else "false") if one.asked else "unknown")
 
 
 def _row(one: Placed) -> Mapping[str, str]:
@@ -155,4 +157,6 @@ def _shape(one: Placed) -> dict[str, Any]:
     if one.asked:
         shape["UsageData"] = {"Size": volume.size_bytes, "RefCount": len(volume.task_ids)}
         shape["Tasks"] = list(volume.task_ids)
+    if volume.services:
+        shape["Services"] = list(volume.services)
     return shape

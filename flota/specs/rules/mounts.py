@@ -5,7 +5,7 @@ Sources and targets may contain templates ({{.Task.Slot}}); those are checked wh
 
 import posixpath
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.rules.images import check_image
@@ -18,6 +18,7 @@ _LONGEST_NAME = 255
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 # Template fields allowed in the name of a volume with affinity: those known before the task has a node.
 TEMPLATE = re.compile(r"{{\s*\.(Task\.Slot|Service\.Name|Service\.ID)\s*}}")
+DRIVER_OPTIONS = ("type", "device", "o")
 ABSOLUTE_TARGET = "an absolute path in the container is needed"
 ABSOLUTE_SOURCE = "an absolute path of the node is needed"
 
@@ -100,6 +101,16 @@ def _check_volume_name(mount: Mount) -> None:
         hint = "; for a path of the node use type bind" if mount.source.startswith("/") else ""
         allowed = f"two or more letters, digits, '_', '.' and '-' are needed, beginning with a letter or digit{hint}"
         raise SpecError.of("source", "volume name", mount.source, allowed)
+
+
+def fault_of_options(name: str, options: Mapping[str, str]) -> str:
+    """Why no node can mount a volume with these driver options; empty if it may work."""
+    for key in options:
+        if key not in DRIVER_OPTIONS:
+            return f"unknown driver option {key!r} of volume {name}: one of {', '.join(DRIVER_OPTIONS)}"
+    if options and not options.get("device"):
+        return f"driver options of volume {name} without a device: type, device and o go together"
+    return ""
 
 
 def _has_bind_options(mount: Mount) -> bool:

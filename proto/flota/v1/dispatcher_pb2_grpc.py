@@ -247,6 +247,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.FromString,
                 _registered_method=True)
+        self.GetVolumeUsers = channel.unary_unary(
+                '/flota.v1.Dispatcher/GetVolumeUsers',
+                request_serializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersResponse.FromString,
+                _registered_method=True)
         self.GetNeededImages = channel.unary_unary(
                 '/flota.v1.Dispatcher/GetNeededImages',
                 request_serializer=flota_dot_v1_dot_images__pb2.GetNeededImagesRequest.SerializeToString,
@@ -352,6 +357,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetVolumeUsers(self, request, context):
+        """Which of its volumes a node must not remove.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetNeededImages(self, request, context):
         """Which of its images a node must not remove.
         """
@@ -428,6 +440,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.GetImageHolders,
                     request_deserializer=flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.FromString,
                     response_serializer=flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.SerializeToString,
+            ),
+            'GetVolumeUsers': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetVolumeUsers,
+                    request_deserializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersResponse.SerializeToString,
             ),
             'GetNeededImages': grpc.unary_unary_rpc_method_handler(
                     servicer.GetNeededImages,
@@ -764,6 +781,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/GetImageHolders',
             flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.SerializeToString,
             flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetVolumeUsers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/GetVolumeUsers',
+            flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.SerializeToString,
+            flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersResponse.FromString,
             options,
             channel_credentials,
             insecure,

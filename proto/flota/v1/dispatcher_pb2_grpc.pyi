@@ -141,6 +141,8 @@ class DispatcherStub:
     GetRegistryAuth: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetRegistryAuthRequest, _dispatcher_pb2.GetRegistryAuthResponse]
     GetImageHolders: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetImageHoldersRequest, _images_pb2.GetImageHoldersResponse]
     """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need."""
+    GetVolumeUsers: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]
+    """Which of its volumes a node must not remove."""
     GetNeededImages: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]
     """Which of its images a node must not remove."""
     GetImageAccess: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]
@@ -186,6 +188,8 @@ class DispatcherAsyncStub(DispatcherStub):
     GetRegistryAuth: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetRegistryAuthRequest, _dispatcher_pb2.GetRegistryAuthResponse]  # type: ignore[assignment]
     GetImageHolders: _aio.UnaryUnaryMultiCallable[_images_pb2.GetImageHoldersRequest, _images_pb2.GetImageHoldersResponse]  # type: ignore[assignment]
     """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need."""
+    GetVolumeUsers: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]  # type: ignore[assignment]
+    """Which of its volumes a node must not remove."""
     GetNeededImages: _aio.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]  # type: ignore[assignment]
     """Which of its images a node must not remove."""
     GetImageAccess: _aio.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]  # type: ignore[assignment]
@@ -300,6 +304,14 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.GetImageHoldersResponse, _abc.Awaitable[_images_pb2.GetImageHoldersResponse]]:
         """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need."""
+
+    @_abc_1.abstractmethod
+    def GetVolumeUsers(
+        self,
+        request: _dispatcher_pb2.GetVolumeUsersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.GetVolumeUsersResponse, _abc.Awaitable[_dispatcher_pb2.GetVolumeUsersResponse]]:
+        """Which of its volumes a node must not remove."""
 
     @_abc_1.abstractmethod
     def GetNeededImages(

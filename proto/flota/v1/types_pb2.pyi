@@ -1062,6 +1062,8 @@ class Volume(_message.Message):
     TASK_IDS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
+    SERVICES_FIELD_NUMBER: _builtins.int
+    SERVICES_UNKNOWN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     driver: _builtins.str
     """"local" """
@@ -1071,6 +1073,8 @@ class Volume(_message.Message):
     """Bytes in it; -1 = not asked for. Only in answers of the node itself."""
     trouble: _builtins.str
     """Why no container can use it; empty when they can. Only in answers of the node itself."""
+    services_unknown: _builtins.bool
+    """No manager has said which services name it, so it may be in use. Only in answers of the node itself."""
     @_builtins.property
     def options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """As mount(8) has them: type, device, o."""
@@ -1082,6 +1086,10 @@ class Volume(_message.Message):
     @_builtins.property
     def task_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Tasks that use it. Only in answers of the node itself."""
+
+    @_builtins.property
+    def services(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Services whose spec names it, with or without a task. Only in answers of the node itself."""
 
     def __init__(
         self,
@@ -1095,10 +1103,12 @@ class Volume(_message.Message):
         task_ids: _abc.Iterable[_builtins.str] | None = ...,
         size_bytes: _builtins.int = ...,
         trouble: _builtins.str = ...,
+        services: _abc.Iterable[_builtins.str] | None = ...,
+        services_unknown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "size_bytes", b"size_bytes", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "driver", b"driver", "labels", b"labels", "mountpoint", b"mountpoint", "name", b"name", "options", b"options", "services", b"services", "services_unknown", b"services_unknown", "size_bytes", b"size_bytes", "task_ids", b"task_ids", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

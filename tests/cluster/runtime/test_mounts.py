@@ -168,10 +168,10 @@ async def test_two_that_begin_a_volume_at_once_share_it(world: World, runtime: R
 
 
 async def test_an_interrupted_copy_is_begun_anew(world: World, runtime: Runtime) -> None:
-    (world.state / "volumes/half/_data/part").mkdir(parents=True)
-    (world.state / "volumes/half/filling").touch()
+    (world.state / "volumes/half/_data/.flota-fill-1.partial/part").mkdir(parents=True)
+    (world.state / "volumes/half/filling").write_text("1")
     mount = Mount(type=Mount.TYPE_VOLUME, source="half", target="/srv/content")
-    assert await said(world, runtime, world.container("/bin/ls", "/srv/content", mounts=[mount])) == ["file"]
+    assert await said(world, runtime, world.container("/bin/ls", "-A", "/srv/content", mounts=[mount])) == ["file"]
 
 
 async def test_a_part_of_a_volume(world: World, runtime: Runtime) -> None:
@@ -189,12 +189,16 @@ async def test_a_part_of_a_volume(world: World, runtime: Runtime) -> None:
             await runtime.create(world.container("true", mounts=[mount]))
 
 
-async def test_anonymous_volumes_go_with_their_container(world: World, runtime: Runtime) -> None:
+async def test_anonymous_volumes_stay_as_long_as_the_log(world: World, runtime: Runtime) -> None:
     image = ImageConfig(volumes=("/srv/content", "/other"))
     line = "cat /srv/content/file; touch /other/file && echo writable"
     container = world.container(line, image=image, read_only=True)
     assert await said(world, runtime, container) == ["from the image", "writable"]
     assert runtime.volumes.all() == []
+    await runtime.remove(container.id, keep_log=True)
+    assert len(list(runtime.anonymous_volumes(container.id).glob("*/_data/file"))) == 2
+    await runtime.remove(container.id)
+    assert not runtime.anonymous_volumes(container.id).exists()
 
 
 async def test_a_volume_that_mounts_something(world: World, runtime: Runtime, tmp_path: Path) -> None:
@@ -211,7 +215,7 @@ async def test_a_volume_that_mounts_something(world: World, runtime: Runtime, tm
     assert await said(world, runtime, container) == ["on the device", "700"]
     second = world.container("/bin/ls", "/memory", mounts=mounts)
     assert await said(world, runtime, second) == ["file"]
-    mounts[0].volume_driver.options["o"] = "rbind"
+    mounts[0].volume_driver.options.clear()
     with pytest.raises(BadContainer, match="volume bound exists on this node with other driver options"):
         await runtime.create(world.container("true", mounts=mounts))
     await runtime.remove(container.id)

@@ -97,3 +97,19 @@ def test_a_volume_that_was_removed_binds_nobody_any_longer() -> None:
             assert other in world.agents
 
     run(story())
+
+
+def test_the_old_task_runs_on_when_changed_options_cannot_be_mounted() -> None:
+    async def story() -> None:
+        async with World(6).alive(1) as world:
+            spec = database(1, "share", follows=False)
+            spec.task.container.mounts[0].volume_driver.options.update(type="nfs", device=":/export")
+            db = await world.create(spec)
+            await world.until(lambda: bool(world.up(db)))
+            [old] = world.up(db)
+            world.faults.refuses = 1.0
+            await world.update(db, lambda spec: spec.task.container.mounts[0].volume_driver.options.update(o="typo"))
+            await asyncio.sleep(60)
+            assert [task.id for task in world.up(db)] == [old.id]
+
+    run(story())

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from flota.specs.rules.templates import FIELDS, check_template
+from flota.specs.task_templates import template_data
 from flota.templates import Strings
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.ids import container_id
@@ -15,7 +16,7 @@ from flota.worker.runtime.container import BadContainer, ContainerError, PlacedF
 from flota.worker.tasks.health import Check
 from flota.worker.tasks.preparing import decide
 from flota.worker.tasks.secret_files import SecretFiles
-from flota.worker.tasks.template import NodeFacts, _data, as_it_runs, expanded, render_payload
+from flota.worker.tasks.template import NodeFacts, as_it_runs, expanded, render_payload
 from tests.unit.worker.node import task
 
 NODE = NodeFacts("n1", "host-one", Platform(os="linux", architecture="x86_64"), {"zone": "east"})
@@ -66,7 +67,7 @@ def test_managers_know_the_fields_that_workers_have() -> None:
             for name, each in fields.items()
         }
 
-    assert names(_data(service(), NODE)) == names(FIELDS)
+    assert names(template_data(service(), NODE)) == names(FIELDS)
 
 
 def test_a_global_services_slot_is_its_node() -> None:

@@ -10,19 +10,21 @@ from typing import Any, cast
 
 import pytest
 
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from flota.v1.local_pb2 import (
     CreateVolumeRequest,
     ListVolumesRequest,
     PruneVolumesRequest,
     RemoveVolumeRequest,
 )
+from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import Driver, Mount, Volume
 from flota.worker import volume_mounts
 from flota.worker.agent.description import Description, describe
 from flota.worker.runtime.container import ContainerError
 from flota.worker.volume_calls import VolumeCalls, without_credentials
+from flota.worker.volume_users import service_users
 from flota.worker.volumes import Volumes
 
 NO_CONTEXT = cast(Any, None)
@@ -253,13 +255,14 @@ def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> 
     (image / "conf/passwd").write_text("the image's")
     (image / "file").write_text("the image's")
     (outside / "passwd").write_text("the node's")
+    image.rename(data / ".flota-fill-1")
+    image.mkdir()
     # What another container that has the volume makes while it is filled.
     (data / "conf").symlink_to(outside)
     (data / "file").symlink_to(outside / "passwd")
-    program = [sys.executable, "-P", "-m", "flota.worker.copy_up", str(image), str(data)]
+    program = [sys.executable, "-P", "-m", "flota.worker.copy_up", str(image), "1", str(data)]
     done = subprocess.run(program, capture_output=True, text=True)
-    assert done.returncode == 1
-    assert "conf" in done.stderr
+    assert done.returncode == 0, done.stderr
     assert (outside / "passwd").read_text() == "the node's"
 
 
@@ -283,3 +286,81 @@ def test_no_password_of_a_server_leaves_the_node() -> None:
     volume = Volume(name="nas", options={"type": "cifs", "device": "//nas/x", "o": "vers=3.0,username=u,password=p"})
     assert dict(without_credentials(volume).options) == {"type": "cifs", "device": "//nas/x", "o": "vers=3.0"}
     assert without_credentials(Volume(name="plain")) == Volume(name="plain")
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize(
+    ("token", "left", "expected"),
+    [("", "half", {"half"}), ("1", ".flota-fill-1.partial", set()), ("1", ".flota-fill-1", {"moved"})],
+    ids=["earlier release", "while copying", "while moving"],
+)
+async def test_a_failed_fill_costs_no_file_of_the_owner(calls: VolumeCalls, tmp_path: Path, token, left, expected):
+    image = tmp_path / "image"
+    image.mkdir()
+    data = Path((await create(calls, "data")).mountpoint)
+    (data.parent / "filling").write_text(token)
+    (data / left).mkdir()
+    for file in (data / left / "moved", data / left / "orders", image / "orders"):
+        file.write_text("the image's")
+    (data / "orders").write_text("ten years")
+    await calls.volumes.use("one", Mount(type=Mount.TYPE_VOLUME, source="data"), image)
+    assert set(os.listdir(data)) == {"orders"} | expected
+    assert (data / "orders").read_text() == "ten years"
+
+
+def share(device: Path, options: str = "bind") -> Mount:
+    driver = Driver(options={"type": "none", "o": options, "device": str(device)})
+    return Mount(type=Mount.TYPE_VOLUME, source="share", volume_driver=driver)
+
+
+@pytest.mark.needs("root")
+async def test_options_are_taken_over_if_they_work_and_the_share_outlives_its_volume(tmp_path: Path) -> None:
+    old, new, real, nothing = (tmp_path / name for name in ("old", "new", "real", "nothing"))
+    for directory in (old, new, real):
+        directory.mkdir()
+    put(new)
+    # The kernel lists mounts under the real path.
+    (tmp_path / "state").symlink_to(real)
+    volumes = Volumes(tmp_path / "state/volumes")
+    data = await volumes.use("one", share(old), nothing)
+    try:
+        with pytest.raises(ContainerError, match="could not be mounted"):
+            await volumes.use("two", share(nothing), nothing, new_options=True)
+        assert data.samefile(old)
+        assert volumes.all()[0].options["device"] == str(old)
+        await volumes.use("two", share(new), nothing, new_options=True)
+        assert data.samefile(new)
+        assert volumes.all()[0].options["device"] == str(new)
+        # A worker that died left it mounted.
+        for user in (data.parent / "users").iterdir():
+            user.unlink()
+        await volumes.remove("share")
+        assert (new / "file").exists()
+    finally:
+        await volumes.release("one")
+        await volumes.release("two")
+
+
+async def test_what_a_service_names_is_in_use(calls: VolumeCalls) -> None:
+    task = Task(service_id="1")
+    task.service_annotations.name = "wiki"
+    task.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="pages")
+    answers = True
+
+    async def ask(names):
+        if not answers:
+            raise Unavailable("no manager can be reached")
+        return {"pages": ["wiki"]}
+
+    calls.volumes.service_users = lambda names: service_users(names, ask, lambda: [task])
+    for name in ("pages", "spare"):
+        await create(calls, name)
+    assert list((await calls.PruneVolumes(PruneVolumesRequest(all=True), NO_CONTEXT)).names) == ["spare"]
+    for answers in (True, False):  # noqa: B007 - `ask` reads it
+        assert list((await listed(calls))["pages"].services) == ["wiki"]
+        with pytest.raises(FailedPrecondition, match="volume pages is used by service wiki"):
+            await calls.RemoveVolume(RemoveVolumeRequest(name="pages", force=True), NO_CONTEXT)
+    await create(calls, "spare")
+    with pytest.raises(Unavailable, match="nothing was pruned"):
+        await calls.PruneVolumes(PruneVolumesRequest(all=True), NO_CONTEXT)
+    await calls.RemoveVolume(RemoveVolumeRequest(name="spare"), NO_CONTEXT)

@@ -1,0 +1,55 @@
+"""Blocking calls on paths that may be on a network share, which hangs for as long as its server does not answer.
+
+They must not take a thread of any pool. Each path has at most one thread, however many tasks wait for it.
+"""
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+from weakref import WeakValueDictionary
+
+from flota.base.threads import settle
+
+T = TypeVar("T")
+
+# A lock exists as long as a thread holds it or a caller waits for it.
+_turns: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+
+
+async def call(key: Hashable, function: Callable[[], T]) -> T:
+    """Run `function` in a thread, after earlier calls with the same key. If the caller is cancelled, it goes on."""
+    loop = asyncio.get_running_loop()
+    turn = _turns.setdefault((loop, key), asyncio.Lock())
+    await turn.acquire()
+    done: asyncio.Future[T] = loop.create_future()
+
+    def deliver(result: T | None, error: Exception | None) -> None:
+        turn.release()
+        settle(done, result, error)
+
+    def work() -> None:
+        result, failure = None, None
+        try:
+            result = function()
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            failure = error
+        # The loop may have been closed meanwhile.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(deliver, result, failure)
+
+    try:
+        threading.Thread(target=work, name="share", daemon=True).start()
+    except RuntimeError:
+        turn.release()
+        raise
+    return await done
+
+
+async def until_it_answers(path: Path) -> None:
+    """Wait until the file system of `path` answers, even with an error. No cache answers statfs(2) for a server."""
+    with suppress(OSError):
+        await call(path, lambda: os.statvfs(path))
