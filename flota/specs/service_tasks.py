@@ -62,6 +62,12 @@ def _comparable(spec: TaskSpec, wanted: TaskSpec) -> TaskSpec:
     copy.CopyFrom(spec)
     copy.container.registry_auth = ""
     copy.container.ClearField("on_config_change")
+    # Docker's client and flota's write these differently, with the same meaning.
+    copy.resources.limits.SetInParent()
+    copy.resources.reservations.SetInParent()
+    for config in copy.container.configs:
+        if config.file.name and not config.file.name.startswith("/"):
+            config.file.name = f"/{config.file.name}"
     if wanted.container.on_config_change:
         files = sorted((reference.file for reference in copy.container.configs), key=lambda file: file.name)
         del copy.container.configs[:]

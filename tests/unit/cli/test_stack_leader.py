@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import json
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from flota.rpc.errors import InvalidArgument, OutOfSequence, PermissionDenied, U
 from flota.stacks import model, records
 from flota.stacks.translation.names import NAMESPACE
 from flota.stacks.translation.stack import translate
-from flota.v1.control_pb2 import RemoveConfigRequest
+from flota.v1.control_pb2 import RemoveConfigRequest, UpdateServiceRequest
 from flota.v1.logs_pb2 import LogOptions
 from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest, StackRun
 from flota.v1.users_pb2 import Owner, UserRole
@@ -240,6 +241,19 @@ def test_the_client_deploys_a_stack_that_is_too_large_for_the_leader(
     assert done.status == 0
     assert "this client deploys it" in done.err
     assert (image(swarm), list(swarm.cluster.store.stack_runs)) == ("web:1", [])
+
+
+def test_a_service_as_docker_wrote_it_keeps_its_tasks(swarm: Daemon, flota: Flota, deploy, tmp_path: Path) -> None:
+    text = "services: {web: {image: web, configs: [conf]}}\nconfigs: {conf: {content: x}}"
+    deploy(text)
+    service = copy.deepcopy(swarm.cluster.service("shop_web"))
+    service.spec.task.ClearField("resources")
+    service.spec.task.container.configs[0].file.name = "conf"
+    update = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
+    call(swarm, "UpdateService", update)
+    plan = json.loads(flota("stack", "diff", "--format", "json", "-c", str(tmp_path / "compose.yml"), "shop").out)
+    (step,) = (each for each in plan["steps"] if each["kind"] == "service")
+    assert (step["action"], step["restarts"]) == ("change", False)
 
 
 def test_a_run_ends_when_its_user_is_removed(swarm: Daemon) -> None:
