@@ -1,15 +1,18 @@
 """Certificates for tests: signed by themselves, with their keys."""
 
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 
-def certificate_for(*names: str) -> bytes:
-    """PEM of a certificate that is good for a week, and of its key."""
-    key = ec.generate_private_key(ec.SECP256R1())
+def certificate_for(
+    *names: str, days: tuple[float, float] = (-1, 7), rsa_bits: int = 0, addresses: Sequence[x509.IPAddress] = ()
+) -> bytes:
+    """PEM of a certificate and of its key. `days`: its validity, counted from now."""
+    key = rsa.generate_private_key(65537, rsa_bits) if rsa_bits else ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, names[0])])
     now = datetime.now(UTC)
     certificate = (
@@ -18,9 +21,9 @@ def certificate_for(*names: str) -> bytes:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - timedelta(days=1))
-        .not_valid_after(now + timedelta(days=7))
-        .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
+        .not_valid_before(now + timedelta(days=days[0]))
+        .not_valid_after(now + timedelta(days=days[1]))
+        .add_extension(x509.SubjectAlternativeName([*map(x509.DNSName, names), *addresses]), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .sign(key, hashes.SHA256())
     )

@@ -90,6 +90,16 @@ def cluster_options(function: F) -> F:
             help="Program on the managers that sets DNS records, for certificates with wildcards (dns-01); '' = none.",
         ),
         click.option(
+            "--acme-eab-secret",
+            metavar="SECRET",
+            help="Secret with KEY_ID:HMAC_KEY, for ACME servers that need an external account binding; '' = none.",
+        ),
+        click.option(
+            "--acme-profile",
+            metavar="NAME",
+            help="Kind of certificate to ask the ACME server for, such as shortlived; '' = its default.",
+        ),
+        click.option(
             "--internal-domain",
             "internal_domains",
             multiple=True,
@@ -186,6 +196,10 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
         spec.acme.server_root = flags["acme_server_root"].read()
     if flags.get("acme_dns_command") is not None:
         spec.acme.dns_command = flags["acme_dns_command"]
+    if flags.get("acme_eab_secret") is not None:
+        spec.acme.eab_secret = flags["acme_eab_secret"]
+    if flags.get("acme_profile") is not None:
+        spec.acme.profile = flags["acme_profile"]
     if flags.get("internal_domains") is not None:
         spec.internal_domains[:] = [domain.strip(".") for domain in flags["internal_domains"] if domain]
     if flags.get("front_door_constraints") is not None:

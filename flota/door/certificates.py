@@ -1,25 +1,85 @@
-"""Which certificates HAProxy gets, and for which hosts. Pure."""
+"""Which certificates HAProxy gets, and for which hosts. Pure.
 
-from collections.abc import Collection, Mapping
+HAProxy ignores dates, and prefers an ECDSA wildcard to the host's own RSA certificate. So its list (`crt-list`) names
+the hosts of each certificate, and the hosts that a wildcard must leave alone.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 
-from flota.rpc.auth.x509_facts import dns_names
+from flota.rpc.auth.site_certificates import (
+    HANDOVER,
+    ByHost,
+    Summary,
+    is_valid,
+    normalized,
+    preference,
+    summary,
+    wildcard_of,
+)
+
+# HAProxy reads lines of 64 KiB and 2,048 words.
+_NAMES_PER_LINE, _LONGEST_LINE, _MOST_WORDS = 200, 60_000, 2000
+_text = lru_cache(maxsize=4096)(normalized)
 
 
 def usable(certificates: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Those to load, by their secrets' ids."""
-    return {id: pem for id, pem in certificates.items() if names_of(pem)}
+    """Those that can be read, as HAProxy needs them, by their secrets' ids."""
+    return {id: _text(pem) for id, pem in certificates.items() if summary(pem)}
 
 
-@lru_cache(maxsize=4096)
 def names_of(pem: bytes) -> tuple[str, ...]:
     """Names a certificate is for; none if it cannot be read."""
-    try:
-        return tuple(dns_names(pem))
-    except ValueError:
-        return ()
+    found = summary(pem)
+    return found.names if found else ()
 
 
 def is_covered(host: str, names: Collection[str]) -> bool:
     """Whether there is a certificate for `host`."""
-    return bool(host) and (host in names or f"*.{host.partition('.')[2]}" in names)
+    return bool(host) and (host in names or wildcard_of(host) in names)
+
+
+def last_change(certificates: Mapping[str, bytes], now: float) -> float:
+    """The latest time up to `now` at which the choice may have changed: it is the same then as now."""
+    found = filter(None, map(summary, certificates.values()))
+    return max((at for one in found for at in (one.begin, one.end - HANDOVER, one.end) if at <= now), default=0.0)
+
+
+def crt_list(certificates: Mapping[str, bytes], now: float | None) -> list[str]:
+    """Lines of a file's name and its hosts, for certificates by their files. Without `now`, all files and no choice."""
+    if now is None:
+        return sorted(certificates)
+    files = {found: file for file, pem in sorted(certificates.items()) if (found := summary(pem))}
+    index = ByHost(files)
+    chosen = {name: _chosen(name, index, now) for name in sorted(index.named)}
+    hosts: dict[Summary, list[str]] = defaultdict(list)
+    excluded: dict[str, list[str]] = defaultdict(list)
+    for name, some in chosen.items():
+        if some and not name.startswith("*"):
+            if some != chosen.get(wildcard_of(name)):
+                excluded[wildcard_of(name)].append(f"!{name}")
+            for one in some:
+                hosts[one].append(name)
+    lines = [f"{files[one]} {part}" for one, names in hosts.items() for part in _in_lines(names)]
+    for name in (name for name in chosen if name.startswith("*")):
+        words = " ".join([name, *excluded[name]])
+        fits = len(words) <= _LONGEST_LINE and len(excluded[name]) <= _MOST_WORDS
+        lines += [f"{files[one]} {words if fits else name}" for one in chosen[name] if fits or is_valid(one, now)]
+    return lines
+
+
+def _chosen(name: str, index: ByHost[Summary], now: float) -> list[Summary]:
+    """The best one, and valid twins of it with other types of keys for older clients. None if a wildcard is better."""
+    best, *others = sorted(index.covering(name), key=lambda one: preference(one, name, now), reverse=True)
+    if name not in best.names:
+        return []
+    by_type = {best.key_type: best}
+    for one in others:
+        if one.names == best.names and preference(one, name, now)[0]:
+            by_type.setdefault(one.key_type, one)
+    return list(by_type.values())
+
+
+def _in_lines(names: list[str]) -> Iterator[str]:
+    return (" ".join(names[at : at + _NAMES_PER_LINE]) for at in range(0, len(names), _NAMES_PER_LINE))

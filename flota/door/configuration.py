@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 
 from flota.door import access_log
-from flota.door.certificates import is_covered, names_of, usable
+from flota.door.certificates import crt_list, is_covered, names_of, usable
 from flota.door.files import Files, digest
 from flota.door.frontends import ASKING, asking, frontends, inner_socket, section
 from flota.door.model import State, Target
@@ -142,7 +142,7 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
         lua=f"    lua-load {directory}/scripts.lua" if files.scripts else "",
     )
     head += frontends(state, targets, files, versions) + (asking(files) if "auth" in files.scripts else "")
-    lists = "".join(f"{directory}/{name}\n" for name in sorted(certificates))
+    lists = "".join(f"{directory}/{line}\n" for line in crt_list(certificates, state.time))
     answers = "".join(f"{path} {answer}\n" for path, answer in sorted(state.challenges.items()))
     others = {"scripts.lua": _scripts(files), "challenges": answers.encode(), "certificates": lists.encode()}
     return Configuration(head + "".join(userlists.values()), backends, files.finish() | others | certificates, servers)

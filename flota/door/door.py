@@ -6,6 +6,7 @@ HAProxy runs while any service has a route. Which tasks are ready is decided by 
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +18,7 @@ import structlog
 from flota.base.port_holders import holder
 from flota.door.access_log import AccessLog
 from flota.door.admin import HAProxyError
+from flota.door.certificates import last_change
 from flota.door.configuration import Configuration, backend_name, configuration
 from flota.door.faults import Faults
 from flota.door.listening import Probes
@@ -202,6 +204,7 @@ class Door:
         await self.sleepers.take(state.targets, place.inode)
         self._watch(state.targets)
         state = replace(state, targets=tuple(map(self._only_listening, state.targets)))
+        state = replace(state, time=last_change(state.certificates, time.time()))
         try:
             await self._serve(state, place)
         except HAProxyError:

@@ -63,6 +63,8 @@ class State:
     # Services that routes ask about requests → the addresses of their ready tasks.
     asked: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     trusted_proxies: tuple[str, ...] = ()
+    # The wall time by which each host's certificate is chosen; None = all are loaded, to check them.
+    time: float | None = None
 
 
 class Model:

@@ -69,6 +69,8 @@ class ClusterCalls(ControlBase):
                     tx.check_level("--lost-after", 4)
                 if request.spec.trusted_proxies:
                     tx.check_level("a trusted proxy", 4)
+                if request.spec.acme.eab_secret or request.spec.acme.profile:
+                    tx.check_level("an external account binding or a profile for ACME", 4)
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))

@@ -1,18 +1,15 @@
 """ListRoutes: the front door's routes as nodes get them, and what users should know of them."""
 
 import asyncio
-from contextlib import suppress
 from typing import Any
 
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.acme.facts import read
+from flota.manager.controllers.acme.expiry import listed
 from flota.manager.operations.routes import catalog_of
-from flota.rpc.errors import InvalidArgument
 from flota.specs.routing.resolving import resolve, route_warnings
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
-from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.routes_pb2 import HttpRoute
 
 
@@ -32,11 +29,14 @@ class Routes(ControlBase):
             answer.services.add(service_id=service.id, service_name=name, routes=map(_shown, routes), warnings=warnings)
             # The event loop carries heartbeats, too.
             await asyncio.sleep(0)
-        for secret in [one for one in store.secrets if one.spec.annotations.labels.get(PURPOSE) == CERTIFICATE]:
-            with suppress(InvalidArgument):
-                facts = await asyncio.to_thread(read, secret.spec.data)
-                name = secret.spec.annotations.name
-                answer.certificates.add(secret=name, names=facts.names, expires_at=timestamp(facts.end))
+        for one in await listed(store, self._clock.now()):
+            answer.certificates.add(
+                secret=one.secret,
+                names=one.names,
+                valid_from=timestamp(one.begin),
+                expires_at=timestamp(one.end),
+                needed_for=one.needed_for,
+            )
         return answer
 
 

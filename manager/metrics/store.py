@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sized
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
 from flota.base.background import TaskGroup
+from flota.manager.metrics.certificates import CertificateMetrics
 from flota.manager.metrics.services import ServiceMetrics
 from flota.manager.store import Event, Store, WatchClosed
 from flota.v1.objects_pb2 import Node, Task
@@ -30,12 +31,14 @@ class StoreMetrics:
         plain = {word: f"{word.capitalize()}s in the store." for word in ("service", "network", "secret", "config")}
         self.plain = {word: Gauge(f"flota_manager_{word}s", text, registry=registry) for word, text in plain.items()}
         self._services = ServiceMetrics(store, registry)
+        self._certificates = CertificateMetrics(store, registry)
         self._clear()
 
     async def run(self) -> None:
         """Runs until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._services.run())
+            group.create_task(self._certificates.run())
             group.create_task(self._follow())
 
     async def _follow(self) -> None:

@@ -15,6 +15,7 @@ from flota.manager.access.permissions import (
 )
 from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webhook
 from flota.manager.controllers.acme.facts import read
+from flota.manager.controllers.acme.settings import read_binding
 from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
@@ -26,7 +27,18 @@ from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.errors import SpecError
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.routing.definitions import read_file
-from flota.v1.front_door import CERTIFICATE, DNS, LARGEST_PAGE, MIDDLEWARES, PAGE, PURPOSE, USERS, is_user, users_of
+from flota.v1.front_door import (
+    CERTIFICATE,
+    DNS,
+    EAB,
+    LARGEST_PAGE,
+    MIDDLEWARES,
+    PAGE,
+    PURPOSE,
+    USERS,
+    is_user,
+    users_of,
+)
 from flota.v1.objects_pb2 import Config, Secret
 from flota.v1.specs_pb2 import ConfigSpec, SecretSpec
 from flota.v1.types_pb2 import Annotations, Version
@@ -175,11 +187,13 @@ def _check_purpose(annotations: Annotations, data: bytes) -> None:
     purpose = annotations.labels.get(PURPOSE)
     if purpose is None:
         return
-    if purpose not in (CERTIFICATE, USERS, DNS):
-        allowed = f"allowed are {CERTIFICATE}, {USERS} and {DNS}"
+    if purpose not in (CERTIFICATE, USERS, DNS, EAB):
+        allowed = f"allowed are {CERTIFICATE}, {USERS}, {DNS} and {EAB}"
         raise InvalidArgument.of(f"label {PURPOSE}", purpose, allowed)
     if purpose == CERTIFICATE:
         read(data)
+    elif purpose == EAB:
+        read_binding(data)
     elif purpose == USERS:
         wrong = next((number for number, user in enumerate(users_of(data), 1) if not is_user(user)), 0)
         if wrong or not users_of(data):

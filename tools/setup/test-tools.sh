@@ -25,8 +25,12 @@ fetch_program() {  # PACKAGE FILE NAME: the package's file becomes .cache/NAME
 fetch_program docker.io /usr/bin/docker docker/docker
 fetch_program openssh-server /usr/sbin/sshd ssh/sshd
 fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
-[ -x .cache/haproxy-13/haproxy ] || tools/setup/haproxy-13.sh "$PWD/.cache/haproxy-13" >/dev/null 2>&1 \
-  || say "Debian 13's haproxy cannot be had"
+[ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" /usr/sbin/haproxy haproxy libcrypt1 \
+  libgcc-s1 libjemalloc2 liblua5.4-0 libopentracing-c-wrapper0t64 libopentracing1 libpcre2-8-0 libssl3t64 libstdc++6 libzstd1 \
+  zlib1g >/dev/null 2>&1 || say "Debian 13's haproxy cannot be had"
+# That of Debian 12 gives no advice on renewals (ARI).
+[ -x .cache/pebble/pebble ] || tools/setup/debian-13.sh "$PWD/.cache/pebble" /usr/bin/pebble pebble >/dev/null 2>&1 \
+  || say "Debian 13's pebble cannot be had"
 fetch_program runc /usr/sbin/runc runc/runc
 [ -x .cache/runc/runc ] || fetch_program runc /usr/bin/runc runc/runc
 fetch_program caddy /usr/bin/caddy caddy/caddy

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -172,19 +173,21 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
         yield failure("front door", f"{name} answers no routes: {trouble}", cure or "journalctl -u flota says more")
     troubles = {each for service in services for each in service.certificate_troubles.items()}
     for host, why in sorted(troubles):
-        yield warning("front door", f"no certificate for {host}: {why}", "retried after 5 minutes, then less often")
+        yield warning("front door", f"no certificate for {host}: {why}", "it is retried, less and less often")
     if not silent:
         yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
 
 
 async def route_findings(session: Session, nodes: Iterable[Node]) -> list[Finding]:
-    """Routes that are closed, labels without effect, and what nodes leave out."""
+    """Routes that are closed, labels without effect, what nodes leave out, and certificates that expire."""
+    from flota.cli.doctor.certificates import expiry
     from flota.cli.output import routes
 
     listing = await routes.listing_if_known(session, nodes)
     lines = [f"{service}: {line}" for service, line in routes.troubles(listing)]
     lines += [f"{what} is left out: {why}" for what, why in listing.faults.items() if what.startswith("certificate ")]
-    return [warning("front door", line, "`flota route ls` shows all routes") for line in lines]
+    found = [warning("front door", line, "`flota route ls` shows all routes") for line in lines]
+    return [*found, *expiry(listing.answer.certificates, time.time())]
 
 
 def silent_ports(nodes: Iterable[Node], tasks: Iterable[Task]) -> Iterator[Finding]:

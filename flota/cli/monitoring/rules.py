@@ -34,6 +34,25 @@ groups:
         annotations:
           summary: "{{ $labels.name }} uses {{ $value | humanizePercentage }} of its memory limit"
 
+  - name: flota-certificates
+    rules:
+      - alert: CertificateExpires
+        expr: >-
+          flota_certificate_expiry_timestamp_seconds - time() > 0
+          < clamp_max(
+          (flota_certificate_expiry_timestamp_seconds - flota_certificate_start_timestamp_seconds) / 4, 21 * 86400)
+          and on (instance) swarm_manager_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.host }} expires in {{ $value | humanizeDuration }}"
+          description: "flota doctor says why {{ $labels.secret }} is not renewed, if it comes from an ACME server."
+      - alert: CertificateExpired
+        expr: flota_certificate_expiry_timestamp_seconds <= time() and on (instance) swarm_manager_leader == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate of {{ $labels.host }} has expired"
+
   - name: flota-nodes
     rules:
       - alert: NodeDown

@@ -15,7 +15,8 @@ import grpc.aio
 
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
-from flota.specs.routing.matching import Request, has_host, route_for
+from flota.rpc.auth.site_certificates import Summary, preference, wildcard_of
+from flota.specs.routing.matching import Request, route_for
 from flota.specs.syntax.routes import PROTOCOLS
 from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
 from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
@@ -41,14 +42,14 @@ class Listing:
         return self.faults.get(f"{service_id} {title_of(route)}", "")
 
     def certificate(self, host: str) -> ListRoutesResponse.Certificate | None:
-        """A valid one before one that has expired; of those, one for the host itself before a wildcard."""
-        fitting = [one for one in self.answer.certificates if any(has_host(name, host) for name in one.names)]
+        """The one that visitors get."""
+        fitting = {
+            Summary(tuple(one.names), one.valid_from.seconds, one.expires_at.seconds): one
+            for one in self.answer.certificates
+            if host in one.names or wildcard_of(host) in one.names
+        }
         now = time.time()
-        return max(
-            fitting,
-            key=lambda one: (one.expires_at.seconds > now, host in one.names, one.expires_at.seconds),
-            default=None,
-        )
+        return fitting[max(fitting, key=lambda one: preference(one, host, now))] if fitting else None
 
 
 async def listing(session: Session) -> Listing:

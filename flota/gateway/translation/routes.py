@@ -13,4 +13,6 @@ def asked_acme(given: Fields) -> AcmeConfig:
         server=given.text("Server"),
         server_root=given.text("ServerRoot"),
         dns_command=given.text("DnsCommand"),
+        eab_secret=given.text("EabSecret"),
+        profile=given.text("Profile"),
     )

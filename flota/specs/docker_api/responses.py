@@ -397,4 +397,10 @@ def endpoint_id(task_id: str, network_id: str) -> str:
 
 def shown_acme(acme: AcmeConfig) -> Json:
     """`Acme` of a swarm; an empty one is shown, too."""
-    return {"Email": acme.email} | some(Server=acme.server, ServerRoot=acme.server_root, DnsCommand=acme.dns_command)
+    return {"Email": acme.email} | some(
+        Server=acme.server,
+        ServerRoot=acme.server_root,
+        DnsCommand=acme.dns_command,
+        EabSecret=acme.eab_secret,
+        Profile=acme.profile,
+    )

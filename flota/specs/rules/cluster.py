@@ -90,6 +90,9 @@ def _check_acme(acme: AcmeConfig) -> None:
     if acme.dns_command and not re.fullmatch(r"/[\x21-\x7e]{1,1000}", acme.dns_command):
         allowed = "the path of a program on all managers is needed, such as /usr/local/bin/dns-01"
         raise SpecError.of("dns_command", "DNS command", acme.dns_command, allowed)
+    for path, field, name in (("eab_secret", "EAB secret", acme.eab_secret), ("profile", "ACME profile", acme.profile)):
+        if not re.fullmatch(r"[A-Za-z0-9_.-]{0,255}", name):
+            raise SpecError.of(path, field, name, "a name of letters, digits, '_', '.' and '-' is needed")
 
 
 def _check_internal_domain(domain: str) -> None:

@@ -1,19 +1,29 @@
-"""Gets one certificate from an ACME server, in a separate process: `python -m flota.manager.controllers.acme.client`.
+"""Does one job at an ACME server, in a separate process: `python -m flota.manager.controllers.acme.client`.
 
 So the manager neither waits for the server nor keeps the ACME libraries in memory. Messages are JSON, one a line. The
-first tells the server, the account and the host (loop.py); the answers are, in this order:
+first is the job (conversation.py). With an account, and a host if a certificate is wanted, the answers are:
 
     {"account_key": PEM}                    a new one, when it was told none
+    {"contact": ADDRESS}                    the account exists and has this address
     {"path": PATH, "answer": TEXT}          what the host has to answer there; it is told "ready" when it does
     {"record": NAME, "answer": TEXT}        what DNS has to say (TXT), if it was told to prove it that way: the same
-    {"certificate": PEM, "key": PEM}  or    {"error": TEXT}
+    {"certificate": PEM, "key": PEM}
+
+With `advice`, a list of certificates' ids (RFC 9773), there is one for each:
+
+    {"advice": ID, "window": [START, END] or null, "retry_after": SECONDS}
+
+Any job may end with {"error": TEXT, "retry_after": SECONDS, "for_all": whether other hosts would be refused, too}.
 """
 
+import datetime
 import json
-import os
 import sys
 import tempfile
 import time
+from contextlib import suppress
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from typing import Any
 
 import requests
@@ -21,12 +31,51 @@ from acme import challenges, client, errors, messages
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from josepy.interfaces import JSONDeSerializable
+from josepy.json_util import field
 from josepy.jwk import JWKRSA
 from josepy.util import ComparableRSAKey
 
-# Seconds for the server to validate the host.
-_LIMIT = 90
+# Seconds for the server to validate the host, and again to sign; and for one request.
+_LIMIT, _REQUEST_LIMIT = 120, 30
+_NONCE_ATTEMPTS = 5
 _PEM = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+_BUSY = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+Job = dict[str, Any]
+
+
+class Unfit(Exception):
+    """The settings do not suit the server."""
+
+
+class Replacement(messages.NewOrder):
+    """An order that names the certificate it replaces (RFC 9773, 5), for which servers waive rate limits."""
+
+    replaces: str = field("replaces", omitempty=True)
+
+
+class Network(client.ClientNetwork):
+    """Remembers what the library's errors leave out of the last response."""
+
+    def __init__(self, root_file: str) -> None:
+        super().__init__(user_agent="flota", timeout=_REQUEST_LIMIT)
+        if root_file:
+            self.verify_ssl = root_file  # type: ignore[assignment]  # passed on to `requests`, which takes a path
+        self.status, self.retry_after = 0, 0.0
+        self.session.hooks["response"].append(self._note)
+
+    def _note(self, response: requests.Response, **_: Any) -> None:
+        self.status, self.retry_after = response.status_code, seconds_of(response.headers.get("Retry-After", ""))
+
+    def post(self, *args: Any, **kwargs: Any) -> requests.Response:
+        """The library gives up at the second refused nonce."""
+        for _ in range(_NONCE_ATTEMPTS - 1):
+            try:
+                return super().post(*args, **kwargs)
+            except messages.Error as error:
+                if error.code != "badNonce":
+                    raise
+        return super().post(*args, **kwargs)
 
 
 def say(**words: Any) -> None:
@@ -34,23 +83,55 @@ def say(**words: Any) -> None:
     print(json.dumps(words), flush=True)
 
 
-def account(order: dict[str, str]) -> client.ClientV2:
-    """A client with the account of the key; the account is created if there is none yet."""
-    if order["account_key"]:
-        known = serialization.load_pem_private_key(order["account_key"].encode(), None)
-        assert isinstance(known, rsa.RSAPrivateKey)
-        key = known
+def seconds_of(retry_after: str) -> float:
+    """The wait that a Retry-After header asks for, in seconds or by a date (RFC 9110, 10.2.3); 0 = none."""
+    with suppress(ValueError, OverflowError):
+        if retry_after.strip().isdigit():
+            return max(float(int(retry_after)), 1.0)
+        date = parsedate_to_datetime(retry_after)
+        return max(date.replace(tzinfo=date.tzinfo or datetime.UTC).timestamp() - time.time(), 1.0)
+    return 0.0
+
+
+def log_in(acme: client.ClientV2, job: Job) -> messages.RegistrationResource:
+    """The account of the job's key; it is created if there is none yet."""
+    if job["account_key"]:
+        key = serialization.load_pem_private_key(job["account_key"].encode(), None)
+        assert isinstance(key, rsa.RSAPrivateKey)
     else:
         key = rsa.generate_private_key(65537, 2048)
         say(account_key=key.private_bytes(*_PEM).decode())
-    network = client.ClientNetwork(JWKRSA(key=ComparableRSAKey(key)), user_agent="flota")
-    found = client.ClientV2(client.ClientV2.get_directory(order["server"], network), network)
-    wanted = messages.NewRegistration.from_data(email=order["email"] or None, terms_of_service_agreed=True)
-    try:
-        network.account = found.new_account(wanted)
-    except errors.ConflictError as conflict:
-        network.account = messages.RegistrationResource(body=messages.Registration(), uri=conflict.location)
-    return found
+    acme.net.key = JWKRSA(key=ComparableRSAKey(key))
+    if job["account_key"]:
+        # Some servers accept an external account's key only once.
+        try:
+            return acme.query_registration(messages.RegistrationResource(body=messages.Registration()))
+        except messages.Error as error:
+            if error.code != "accountDoesNotExist":
+                raise
+    binding = None
+    if job.get("eab"):
+        key_id, hmac_key = job["eab"]
+        binding = messages.ExternalAccountBinding.from_data(acme.net.key.public_key(), key_id, hmac_key, acme.directory)
+    elif acme.external_account_required():
+        raise Unfit("the server needs an external account binding: flota swarm update --acme-eab-secret")
+    return acme.new_account(
+        messages.NewRegistration.from_data(
+            email=job["email"] or None, terms_of_service_agreed=True, external_account_binding=binding
+        )
+    )
+
+
+def set_contact(acme: client.ClientV2, account: messages.RegistrationResource, email: str) -> None:
+    """Give the account this address, or none (RFC 8555, 7.3.2)."""
+    contact = (f"mailto:{email}",) if email else ()
+    if tuple(account.body.contact) != contact:
+        _post(acme, account.uri, messages.UpdateRegistration(contact=contact))
+    say(contact=email)
+
+
+def _post(acme: client.ClientV2, url: str, body: JSONDeSerializable | None) -> requests.Response:
+    return acme.net.post(url, body, new_nonce_url=acme.directory["newNonce"])
 
 
 def request_for(host: str) -> tuple[bytes, str]:
@@ -61,8 +142,37 @@ def request_for(host: str) -> tuple[bytes, str]:
     return request.sign(key, hashes.SHA256()).public_bytes(_PEM[0]), key.private_bytes(*_PEM).decode()
 
 
+def place_order(acme: client.ClientV2, network: Network, job: Job, request: bytes) -> messages.OrderResource:
+    """A new order for the job's host."""
+    offered = acme.directory.meta.profiles or {}
+    if (profile := job.get("profile") or None) and profile not in offered:
+        raise Unfit(f"the server has no profile {profile}; it offers: {', '.join(sorted(offered)) or 'none'}")
+    order = Replacement(
+        identifiers=[messages.Identifier(typ=messages.IDENTIFIER_FQDN, value=job["host"])], profile=profile
+    )
+    response = None
+    if job.get("replaces") and _advice_url(acme):
+        try:
+            response = _post(acme, acme.directory["newOrder"], order.update(replaces=job["replaces"]))
+        except (messages.Error, errors.ConflictError):
+            # An order that failed, or another account, makes servers refuse the field for good, with various errors.
+            if network.status in _BUSY:
+                raise
+    if response is None:
+        response = _post(acme, acme.directory["newOrder"], order)
+    body = messages.Order.from_json(response.json())
+    authorizations = [
+        messages.AuthorizationResource(body=messages.Authorization.from_json(_post(acme, url, None).json()), uri=url)
+        for url in body.authorizations
+    ]
+    return messages.OrderResource(
+        body=body, uri=response.headers.get("Location"), authorizations=authorizations, csr_pem=request
+    )
+
+
 def validate(
     acme: client.ClientV2,
+    network: Network,
     authorization: messages.AuthorizationResource,
     challenge: messages.ChallengeBody,
     response: challenges.ChallengeResponse,
@@ -73,8 +183,8 @@ def validate(
     """
     acme.answer_challenge(challenge, response)
     end = time.monotonic() + _LIMIT
-    while time.monotonic() < end:
-        time.sleep(1)
+    while time.monotonic() + (wait := network.retry_after or 1.0) < end:
+        time.sleep(wait)
         authorization, _ = acme.poll(authorization)
         if authorization.body.status != messages.STATUS_PENDING:
             return
@@ -84,28 +194,50 @@ def validate(
     raise TimeoutError(f"the server has not come to a result within {_LIMIT} s")
 
 
-def fetch(order: dict[str, Any]) -> None:
+def fetch(acme: client.ClientV2, network: Network, job: Job) -> None:
     """Obtain the certificate. Raises what the libraries raise."""
-    acme = account(order)
-    request, key = request_for(order["host"])
-    placed = acme.new_order(request)
+    request, key = request_for(job["host"])
+    placed = place_order(acme, network, job, request)
     for authorization in placed.authorizations:
         if authorization.body.status == messages.STATUS_VALID:
             continue
-        kind = challenges.DNS01 if order["dns"] else challenges.HTTP01
+        kind = challenges.DNS01 if job["dns"] else challenges.HTTP01
         offered = [one for one in authorization.body.challenges if isinstance(one.chall, kind)]
         if not offered:
-            raise errors.Error(f"the server does not offer to look at the host by {kind.typ}")
+            raise Unfit(f"the server does not offer to look at the host by {kind.typ}")
         response, answer = offered[0].response_and_validation(acme.net.key)
-        if order["dns"]:
+        if job["dns"]:
             name = offered[0].chall.validation_domain_name(authorization.body.identifier.value)
             say(record=f"{name}.", answer=answer)
         else:
             say(path=offered[0].chall.path, answer=answer)
         if sys.stdin.readline().strip() != "ready":
             return
-        validate(acme, authorization, offered[0], response)
-    say(certificate=acme.poll_and_finalize(placed).fullchain_pem, key=key)
+        validate(acme, network, authorization, offered[0], response)
+    deadline = datetime.datetime.now() + datetime.timedelta(seconds=_LIMIT)  # noqa: DTZ005 - as in the library
+    say(certificate=acme.poll_and_finalize(placed, deadline).fullchain_pem, key=key)
+
+
+def _advice_url(acme: client.ClientV2) -> str:
+    """Empty if the server gives none."""
+    with suppress(KeyError):
+        return str(acme.directory["renewalInfo"]).rstrip("/")
+    return ""
+
+
+def advise(acme: client.ClientV2, network: Network, ari_id: str) -> None:
+    """Ask when to renew a certificate. An empty or unreadable window counts as no answer (RFC 9773, 4.2)."""
+    window, retry_after = None, 0.0
+    if url := _advice_url(acme):
+        try:
+            said = network.get(f"{url}/{ari_id}").json()["suggestedWindow"]
+            start, end = (datetime.datetime.fromisoformat(said[key]).timestamp() for key in ("start", "end"))
+            window = (start, end) if start < end else None
+        except (errors.Error, KeyError, TypeError, ValueError):
+            if network.status in _BUSY:
+                raise
+        retry_after = network.retry_after
+    say(advice=ari_id, window=window, retry_after=retry_after)
 
 
 def reason_of(error: BaseException) -> str:
@@ -129,6 +261,10 @@ def explained(error: Exception) -> str:
             if one.error is not None
         ]
         return f"the server looked at the host and did not find what it asked for: {'; '.join(found)}"
+    if isinstance(error, errors.IssuanceError):
+        return explained(error.error)
+    if isinstance(error, Unfit):
+        return str(error)
     if isinstance(error, messages.Error):
         return error.detail or error.description or str(error)
     if isinstance(error, requests.exceptions.SSLError):
@@ -142,18 +278,41 @@ def explained(error: Exception) -> str:
     return f"{type(error).__name__}: {error}".removesuffix(": ")
 
 
-def main() -> None:
-    """One order from standard input."""
-    order = json.loads(sys.stdin.readline())
-    with tempfile.NamedTemporaryFile("w") as root:
-        if order["server_root"]:
-            root.write(order["server_root"])
-            root.flush()
-            os.environ["REQUESTS_CA_BUNDLE"] = root.name
+def work(job: Job, network: Network) -> None:
+    """Do the job, or say why not."""
+    is_ordering = False
+    try:
+        acme = client.ClientV2(client.ClientV2.get_directory(job["server"], network), network)
+        if "advice" in job:
+            for ari_id in job["advice"]:
+                advise(acme, network, ari_id)
+            return
+        account = log_in(acme, job)
         try:
-            fetch(order)
-        except Exception as error:  # noqa: BLE001 - it is the answer
-            say(error=" ".join(explained(error).split())[:500])
+            set_contact(acme, account, job["email"])
+        except messages.Error:
+            # A refused address must not stop renewals.
+            if "host" not in job or network.status in _BUSY:
+                raise
+        if "host" in job:
+            is_ordering = True
+            fetch(acme, network, job)
+    except Exception as error:  # noqa: BLE001 - it is the answer
+        # In a good response the header is about polling, and no reason to order again so soon.
+        retry_after = network.retry_after if network.status >= HTTPStatus.BAD_REQUEST else 0.0
+        # A rate limit on an order may be that of one domain.
+        for_all = bool(retry_after) and (not is_ordering or network.status == HTTPStatus.SERVICE_UNAVAILABLE)
+        say(error=" ".join(explained(error).split())[:500], retry_after=retry_after, for_all=for_all)
+
+
+def main() -> None:
+    """One job from standard input."""
+    job = json.loads(sys.stdin.readline())
+    # Without a name, so that nothing is left when the process is killed.
+    with tempfile.TemporaryFile("w") as root:
+        root.write(job["server_root"])
+        root.flush()
+        work(job, Network(f"/proc/self/fd/{root.fileno()}" if job["server_root"] else ""))
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ Secrets with the label flota.front-door=dns give it environment variables, a NAM
 
 import asyncio
 import os
+import signal
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -50,7 +51,7 @@ async def run(command: str, action: str, record: str, value: str, environment: M
     finally:
         if process.returncode is None:
             with suppress(ProcessLookupError):
-                process.kill()
+                os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     if not status:
         return ""

@@ -1,17 +1,22 @@
 """Reads certificates: names, dates, whether a key matches."""
 
+import base64
 from dataclasses import dataclass
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
+from flota.rpc.auth.site_certificates import host_names, normalized, wildcard_of
 from flota.rpc.errors import InvalidArgument
 
-_MARK = b"-----BEGIN "
 # Prefix of the names of the cluster's own authorities for internal domains.
 INTERNAL = "flota internal CA"
-# Fraction of its lifetime after which a certificate is renewed.
-_RENEWED = 2 / 3
+# Seconds. A certificate with a shorter life is renewed at half of it, which leaves more time for retries.
+_SHORT_LIFE = 10 * 86400.0
+# OpenSSL refuses shorter keys.
+_LEAST_RSA_BITS = 2048
 
 
 @dataclass(frozen=True)
@@ -23,11 +28,22 @@ class Facts:
     end: float
     # The name of the authority that signed it.
     issuer: str = ""
+    # What its ACME server calls it (RFC 9773, 4.1); empty if it does not name its authority's key.
+    ari_id: str = ""
+    # When its ACME server advises to renew it.
+    advised_at: float | None = None
+
+    @property
+    def life(self) -> float:
+        """Seconds of validity."""
+        return self.end - self.begin
 
     @property
     def renew_at(self) -> float:
-        """When to renew it."""
-        return self.begin + (self.end - self.begin) * _RENEWED
+        """When to renew it. Advice to wait until the last tenth of its life is not followed."""
+        if self.advised_at is not None and self.advised_at <= self.end - self.life / 10:
+            return self.advised_at
+        return self.begin + self.life * (1 / 2 if self.life < _SHORT_LIFE else 2 / 3)
 
     @property
     def is_internal(self) -> bool:
@@ -36,32 +52,44 @@ class Facts:
 
     def covers(self, host: str) -> bool:
         """Whether the certificate is valid for the host."""
-        return host in self.names or f"*.{host.partition('.')[2]}" in self.names
+        return host in self.names or wildcard_of(host) in self.names
 
 
 def read(pem: bytes) -> Facts:
     """Of the first certificate in `pem`, which also has the key. Raises InvalidArgument."""
+    text = normalized(pem)
     try:
-        certificate = x509.load_pem_x509_certificates(pem)[0]
-    except ValueError as error:
+        certificate = x509.load_pem_x509_certificates(text)[0]
+        names, public_key = host_names(text), certificate.public_key()
+    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise InvalidArgument(f"no PEM certificate found: {error}") from None
-    key = next((part for part in pem.split(_MARK) if part.partition(b"-----")[0].endswith(b"PRIVATE KEY")), None)
-    if key is None:
+    if b"PRIVATE KEY-----" not in text:
+        if b"ENCRYPTED" in pem:
+            raise InvalidArgument("the private key cannot be read without a password: `openssl pkey` removes it")
         raise InvalidArgument("the certificate's private key is missing: certificate, chain and key belong in one text")
     try:
-        private = serialization.load_pem_private_key(_MARK + key, None)
-    except (ValueError, TypeError) as error:
-        raise InvalidArgument(f"the private key cannot be read without a password: {error}") from None
-    if private.public_key() != certificate.public_key():
+        # The check of an RSA key's primes would stall the event loop, and this key signs nothing here.
+        private = serialization.load_pem_private_key(text, None, unsafe_skip_rsa_key_validation=True)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise InvalidArgument(f"the private key cannot be read: {error}") from None
+    if private.public_key() != public_key:
         raise InvalidArgument("the private key is not the certificate's (the first one in the text is used)")
-    try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        raise InvalidArgument("the certificate has no names (subjectAltName)") from None
+    if isinstance(public_key, rsa.RSAPublicKey) and public_key.key_size < _LEAST_RSA_BITS:
+        needed = f"at least {_LEAST_RSA_BITS} bits are needed"
+        raise InvalidArgument.of("size of the RSA key", public_key.key_size, needed)
+    if not names:
+        raise InvalidArgument("the certificate has no names (subjectAltName)")
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return Facts(
-        tuple(names.get_values_for_type(x509.DNSName)),
-        begin.timestamp(),
-        end.timestamp(),
-        certificate.issuer.rfc4514_string(),
-    )
+    return Facts(names, begin.timestamp(), end.timestamp(), certificate.issuer.rfc4514_string(), _ari_id(certificate))
+
+
+def _ari_id(certificate: x509.Certificate) -> str:
+    try:
+        key_id = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
+    except x509.ExtensionNotFound:
+        return ""
+    if not key_id:
+        return ""
+    # As in DER, with room for the sign.
+    serial = certificate.serial_number.to_bytes(certificate.serial_number.bit_length() // 8 + 1, signed=True)
+    return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (key_id, serial))

@@ -7,6 +7,7 @@ trust it accept no certificate of it for foreign domains. Other domains therefor
 import datetime
 from collections.abc import Collection
 from dataclasses import dataclass
+from functools import cached_property
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -55,7 +56,7 @@ class Authority:
         )
         return cls(certificate.public_bytes(_PEM), key_pem(key))
 
-    @property
+    @cached_property
     def name(self) -> str:
         """The issuer's name in the certificates that it signs."""
         return x509.load_pem_x509_certificate(self.certificate).subject.rfc4514_string()

@@ -1,43 +1,77 @@
 """Gets and renews certificates for the hosts of routes, one after the other, while this manager leads.
 
 A certificate is a secret with the label `flota.front-door`, which every node with a front door gets; so is the answer
-to the ACME server's challenge. A separate process talks to the server (client.py).
+to the ACME server's challenge. Each round reads the store and takes one step.
 """
 
 import asyncio
 import datetime
-import json
-import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import structlog
 
 from flota.manager.clock import Clock
-from flota.manager.controllers.acme import dns_command
-from flota.manager.controllers.acme.dns_command import variables
+from flota.manager.controllers.acme import conversation, records
+from flota.manager.controllers.acme.conversation import Refused
 from flota.manager.controllers.acme.facts import Facts, read
 from flota.manager.controllers.acme.internal_ca import Authority, is_internal
-from flota.manager.controllers.acme.plan import Failure, hosts_of, plan
+from flota.manager.controllers.acme.plan import Failure, due_times, hosts_of, is_hasty, next_check, plan, time_in_window
+from flota.manager.controllers.acme.records import Stored, secrets_for
+from flota.manager.controllers.acme.settings import Settings, settings_of
 from flota.manager.store import Store, Transaction, WatchClosed
-from flota.rpc.errors import FlotaError, InvalidArgument
-from flota.specs.constraints import node_fits
-from flota.v1.front_door import ACCOUNT, AUTHORITY, CERTIFICATE, CHALLENGE, DNS, PURPOSE
-from flota.v1.ids import new_id
-from flota.v1.objects_pb2 import Cluster, Secret, Service
-from flota.v1.specs_pb2 import AcmeConfig
-from flota.v1.types_pb2 import NodeState
+from flota.rpc.auth.site_certificates import ByHost, is_valid
+from flota.rpc.errors import InvalidArgument
+from flota.v1.front_door import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
+from flota.v1.objects_pb2 import Cluster
 
 _log = structlog.get_logger("acme")
-LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
-_CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
-# Seconds for a whole conversation, for nodes to know what to answer, and for one node's answer.
-_LIMIT, _SPREAD, _ANSWER = 300.0, 20.0, 2.0
-_LONGEST_LINE = 1 << 20
-# Seconds in which a process that was replaced accepts its last connection.
-_MOMENT = 0.5
-_ISSUER = "flota.front-door.issuer"
+# Keys among the hosts' failures: a pause that the server has asked of all jobs, and a refused e-mail address.
+_SERVER, _CONTACT = "@server", "@contact"
+# The source of a certificate that an earlier release has got from a server that is not known.
+_UNKNOWN = "unknown"
+# Seconds: the longest sleep, as the wall clock may jump; and the wait after a request for advice has failed.
+_LONGEST_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
+# Certificates in one job, so that orders need not wait long.
+_ADVICE_BATCH = 50
+
+
+@dataclass(frozen=True)
+class _View:
+    """What a round decides by."""
+
+    now: float
+    cluster: Cluster
+    settings: Settings | None
+    # The internal authority, unless it is for fewer domains or near its end.
+    authority: Authority | None
+    # All hosts of routes, those that it signs for, and those that the ACME server is asked for.
+    routed: list[str]
+    internal: list[str]
+    public: list[str]
+    certificates: list[Stored]
+    failures: dict[str, Failure]
+
+    def is_current(self, one: Stored) -> bool:
+        """Whether a certificate spares its hosts another one. That of a former server or authority does not."""
+        if one.facts.is_internal:
+            return self.authority is not None and one.facts.issuer == self.authority.name
+        if one.is_managed:
+            return self.settings is None or one.label(records.SOURCE) == self.settings.source
+        return one.facts.begin <= self.now
+
+    def good(self, internal: bool) -> list[Facts]:
+        """The current certificates for internal hosts, or for others."""
+        return [
+            one.facts for one in self.certificates if (internal or not one.facts.is_internal) and self.is_current(one)
+        ]
+
+    def managed(self, host: str) -> Stored | None:
+        """The certificate that a new one for the host takes the place of."""
+        return next((one for one in self.certificates if one.is_managed and one.host == host), None)
 
 
 class CertificateLoop:
@@ -48,9 +82,10 @@ class CertificateLoop:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._failures: dict[str, Failure] = {}
-        # Of secrets, by their ids and versions.
-        self._facts: dict[tuple[str, int], Facts | None] = {}
+        # By the secrets' contents.
+        self._facts: dict[bytes, Facts | None] = {}
+        # When to ask for advice again, by the certificates' ARI ids. A new leader asks at once.
+        self._checks: dict[str, float] = {}
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -62,230 +97,238 @@ class CertificateLoop:
                     if wait == 0:
                         continue
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(wait):
+                        async with asyncio.timeout(wait and min(wait, _LONGEST_SLEEP)):
                             await changes.next()
 
     async def _round(self) -> float | None:
-        """Get the certificate of one host that needs one; returns the seconds until the next one is due, if any."""
-        cluster, now = self._store.cluster, self._clock.now()
+        """Take one step; returns the seconds until the next one is due, if any."""
+        view = await self._view()
+        if view is None:
+            return None
+        if await self._tidy(view):
+            return 0
+        due = plan(view.internal, view.good(internal=True), {}, view.now)
+        if due.host:
+            await self._sign(due.host, view)
+            return 0
+        wakes = [due.wake_at, *(one.facts.end for one in view.certificates if one.facts.end > view.now)]
+        if view.settings is not None:
+            at, job = self._next_job(view, view.settings)
+            if job is not None:
+                await self._unless_changed(view.settings, job)
+                return 0
+            wakes.append(at)
+        return min((max(at - view.now, 1.0) for at in wakes if at is not None), default=None)
+
+    async def _view(self) -> _View | None:
+        certificates = await self._certificates()
+        cluster, settings, now = self._store.cluster, settings_of(self._store), self._clock.now()
         if cluster is None:
             return None
-        wakes = []
-        domains, config, certificates = cluster.spec.internal_domains, self._config(), self._certificates()
-        hosts = hosts_of(self._store.services, wildcards=True)
-        own = [host for host in hosts if is_internal(host, domains)]
-        authority = self._authority()
-        if own:
-            # A root for fewer domains, or at its end, signs nothing more.
-            fit = authority if authority is not None and authority.is_for(domains, _moment(now)) else None
-            good = [one for one in certificates if not one.is_internal or (fit is not None and one.issuer == fit.name)]
-            due = plan(own, good, {}, now)
-            if due.host:
-                await self._sign(due.host, fit, domains)
-                return 0
-            wakes.append(due.wake_at)
-        if config is not None:
-            others = [host for host in hosts if host not in own and (config.dns_command or not host.startswith("*"))]
-            due = plan(others, [one for one in certificates if not one.is_internal], self._failures, now)
-            if due.host:
-                await self._obtain(due.host, config)
-                return 0
-            wakes.append(due.wake_at)
-        return min((max(at - now, 1.0) for at in wakes if at is not None), default=None)
-
-    def _authority(self) -> Authority | None:
-        for secret in self._of(AUTHORITY):
+        domains, authority = cluster.spec.internal_domains, None
+        for secret in secrets_for(self._store, AUTHORITY)[:1]:
             certificate, mark, key = secret.spec.data.partition(b"-----BEGIN PRIVATE")
-            return Authority(certificate, mark + key)
-        return None
+            found = Authority(certificate, mark + key)
+            authority = found if found.is_for(domains, _moment(now)) else None
+        hosts = hosts_of(self._store.services, wildcards=True) if domains or settings or certificates else []
+        internal = [host for host in hosts if is_internal(host, domains)]
+        if settings is None:
+            return _View(now, cluster, None, authority, hosts, internal, [], certificates, {})
+        others = (host for host in hosts if not is_internal(host, domains))
+        public = [host for host in others if settings.dns_command or not host.startswith("*")]
+        failures = records.failures_of(cluster, settings.digest)
+        return _View(now, cluster, settings, authority, hosts, internal, public, certificates, failures)
 
-    async def _sign(self, host: str, authority: Authority | None, domains: Collection[str]) -> None:
+    async def _certificates(self) -> list[Stored]:
+        secrets = secrets_for(self._store, CERTIFICATE)
+        known, self._facts = self._facts, {}
+        for pem in (secret.spec.data for secret in secrets):
+            self._facts[pem] = known[pem] if pem in known else await asyncio.to_thread(_read, pem)
+        return [Stored.of(secret, facts) for secret in secrets if (facts := self._facts[secret.spec.data])]
+
+    async def _tidy(self, view: _View) -> bool:
+        """Bring the store's records up to date; whether anything was written."""
+        steps: list[Callable[[Transaction], None]] = []
+        for one in view.certificates:
+            if one.is_managed and not one.facts.is_internal and not one.label(records.SOURCE):
+                labels = {records.SOURCE: _presumed_source(one.facts, view.settings)}
+                steps.append(partial(records.relabel, secret=one.secret, labels=labels))
+        # Which certificates are obsolete depends on their sources.
+        obsolete = [] if steps else [one.secret for one in _obsolete(view)]
+        waste = (*secrets_for(self._store, CHALLENGE), *obsolete)
+        if unused := [one for one in waste if not self._store.services.by("secret", one.id)]:
+            steps.append(partial(records.remove, secrets=unused))
+        due = {
+            host for host, at in due_times(view.public, view.good(internal=False), view.now).items() if at <= view.now
+        }
+        # A wait outlasts its route, so that deploying again does not reach the server's limits.
+        failures = {
+            key: one for key, one in view.failures.items() if key in due or key == _CONTACT or one.again_at > view.now
+        }
+        if failures.keys() != view.cluster.certificate_retries.keys():
+            digest = view.settings.digest if view.settings else ""
+            steps.append(partial(records.set_failures, failures=failures, digest=digest))
+        troubles = {host: last.why for host in due if (last := failures.get(host) or failures.get(_SERVER))}
+        steps += [
+            partial(records.tell, service_id=service.id, troubles=troubles)
+            for service in self._store.services
+            if (troubles or service.certificate_troubles) and records.misinformed(service, troubles)
+        ]
+        for step in steps:
+            await self._store.update(step)
+        return bool(steps)
+
+    async def _sign(self, host: str, view: _View) -> None:
         """Sign a certificate with the internal authority."""
-        moment = _moment(self._clock.now())
+        moment, authority = _moment(view.now), view.authority
         if authority is None:
-            authority = await asyncio.to_thread(Authority.make, domains, moment)
-            await self._keep("internal-ca", AUTHORITY, (authority.certificate + authority.key).decode())
-        root = authority.certificate
-        await self._store.update(lambda tx: _show_root(tx, root))
-        await self._keep(f"acme.{host}", CERTIFICATE, (await asyncio.to_thread(authority.issue, host, moment)).decode())
-        await self._store.update(lambda tx: _tell(tx, host, ""))
+            authority = await asyncio.to_thread(Authority.make, view.cluster.spec.internal_domains, moment)
+            former = next(iter(secrets_for(self._store, AUTHORITY)), None)
+            content = authority.certificate + authority.key
+            await self._store.update(lambda tx: records.put(tx, former, "internal-ca", content, {PURPOSE: AUTHORITY}))
+        await self._store.update(partial(records.show_root, root=authority.certificate))
+        await self._keep(host, await asyncio.to_thread(authority.issue, host, moment), "internal", view)
         _log.info("signed a certificate for an internal host", host=host)
 
-    def _config(self) -> AcmeConfig | None:
-        """The configured ACME server; None = none."""
-        cluster = self._store.cluster
-        if cluster is None or not (cluster.spec.acme.email or cluster.spec.acme.server):
-            return None
-        return cluster.spec.acme
+    async def _keep(self, host: str, pem: bytes, source: str, view: _View) -> None:
+        former, name = view.managed(host), records.certificate_name(host)
+        labels = {PURPOSE: CERTIFICATE, records.SOURCE: source, records.OBTAINED: str(int(self._clock.now()))}
+        await self._store.update(lambda tx: records.put(tx, former.secret if former else None, name, pem, labels))
 
-    def _certificates(self) -> list[Facts]:
-        known, self._facts = self._facts, {}
-        for secret in self._of(CERTIFICATE):
-            key = secret.id, secret.meta.version.index
-            if key not in known:
-                known[key] = None
-                with suppress(InvalidArgument):
-                    known[key] = read(secret.spec.data)
-            self._facts[key] = known[key]
-        return [one for one in self._facts.values() if one is not None]
+    def _next_job(self, view: _View, settings: Settings) -> tuple[float | None, Coroutine[Any, Any, None] | None]:
+        """What is to be done at the ACME server now; or else when to look again, if ever."""
+        now, failures = view.now, view.failures
+        if _SERVER in failures and failures[_SERVER].again_at > now:
+            return failures[_SERVER].again_at, None
+        due = plan(view.public, view.good(internal=False), failures, now)
+        if due.host:
+            return None, self._obtain(due.host, view, settings)
+        wakes = [] if due.wake_at is None else [due.wake_at]
+        account = conversation.account_of(self._store, settings)
+        told = account.spec.annotations.labels.get(records.CONTACT) if account is not None else settings.contact
+        # An order that has failed has tried it, too.
+        if told != settings.contact and not failures.keys() - {_CONTACT}:
+            if _CONTACT not in failures or failures[_CONTACT].again_at <= now:
+                return None, self._update_contact(view, settings)
+            wakes.append(failures[_CONTACT].again_at)
+        hosts = set(view.public)
+        advisable = {
+            one.facts.ari_id: one
+            for one in view.certificates
+            if one.label(records.SOURCE) == settings.source and one.host in hosts
+            if one.facts.ari_id and now < one.facts.end
+        }
+        self._checks = {ari_id: self._checks.get(ari_id, now) for ari_id in advisable}
+        if waiting := [advisable[ari_id] for ari_id, at in self._checks.items() if at <= now]:
+            return None, self._take_advice(waiting[:_ADVICE_BATCH], settings)
+        return min([*wakes, *self._checks.values()], default=None), None
 
-    def _of(self, purpose: str) -> Iterable[Secret]:
-        return [one for one in self._store.secrets if one.spec.annotations.labels.get(PURPOSE) == purpose]
+    async def _unless_changed(self, settings: Settings, job: Coroutine[Any, Any, None]) -> None:
+        """Run the job, but give it up when the settings change."""
 
-    async def _obtain(self, host: str, config: AcmeConfig) -> None:
-        """Ask for a certificate; a failure is remembered, and shown to users."""
-        _log.info("asking for a certificate", host=host, server=config.server or LETS_ENCRYPT)
+        async def until_changed() -> None:
+            while settings_of(self._store) == settings:
+                with suppress(WatchClosed), self._store.watch("secret", "cluster") as changes:
+                    await changes.next()
+
+        # No task group: it would wrap the store's errors, which the leader's supervision tells apart.
+        tasks = asyncio.create_task(job), asyncio.create_task(until_changed())
         try:
-            async with asyncio.timeout(_LIMIT + (dns_command.LIMIT if config.dns_command else 0)):
-                error = await self._converse(host, config)
-        except TimeoutError:
-            error = f"no certificate within {_LIMIT:.0f} s"
-        except (OSError, FlotaError) as failure:
-            error = str(failure)
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            await self._store.update(self._forget_challenges)
-        if error:
-            count = self._failures[host].count + 1 if host in self._failures else 1
-            failed = self._failures[host] = Failure(count, self._clock.now(), error)
-            _log.warning("no certificate", host=host, reason=error, again_in=failed.again_at - failed.at)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        for task in done:
+            task.result()
+
+    async def _obtain(self, host: str, view: _View, settings: Settings) -> None:
+        """Ask for a certificate; a failure is recorded, and shown to users."""
+        _log.info("asking for a certificate", host=host, server=settings.server)
+        former = view.managed(host)
+        renewed = former if former is not None and former.label(records.SOURCE) == settings.source else None
+        life = renewed.facts.life if renewed else 0.0
+        try:
+            pem = await conversation.obtain(self._store, settings, host, renewed.facts.ari_id if renewed else "")
+            facts = await asyncio.to_thread(_read, pem)
+            if facts is None or host not in facts.names:
+                raise Refused("the server has sent no certificate for this host and key")
+        except Refused as refused:
+            why = f"it could not be renewed: {refused.why}" if renewed else refused.why
+            await self._fail(host, replace(refused, why=why), view, settings, life)
+            return
+        await self._keep(host, pem, settings.source, view)
+        obtained = renewed.label(records.OBTAINED) if renewed else ""
+        if renewed and obtained.isdecimal() and is_hasty(renewed.facts, int(obtained), view.now):
+            await self._fail(host, Refused("new certificates are due for renewal at once"), view, settings, life)
         else:
-            self._failures.pop(host, None)
-        await self._store.update(lambda tx: _tell(tx, host, error))
+            await self._forgive(host, view, settings)
 
-    async def _converse(self, host: str, config: AcmeConfig) -> str:
-        """Run client.py and answer its requests; returns why there is no certificate, "" if there is one."""
-        account = next(iter(self._of(ACCOUNT)), Secret())
-        order = {
-            "server": config.server or LETS_ENCRYPT,
-            "server_root": config.server_root,
-            "email": config.email,
-            "account_key": account.spec.data.decode(),
-            "host": host,
-            "dns": bool(config.dns_command),
-        }
-        environment = {k: v for secret in self._of(DNS) for k, v in variables(secret.spec.data.decode()).items()}
-        records: list[tuple[str, str]] = []
-        pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
-        process = await asyncio.create_subprocess_exec(
-            *_CLIENT, stdin=pipe, stdout=pipe, stderr=nothing, limit=_LONGEST_LINE
-        )
-        assert process.stdin is not None
-        assert process.stdout is not None
+    async def _update_contact(self, view: _View, settings: Settings) -> None:
         try:
-            process.stdin.write(f"{json.dumps(order)}\n".encode())
-            async for line in process.stdout:
-                said: dict[str, Any] = json.loads(line)
-                if "account_key" in said:
-                    await self._keep("acme.account", ACCOUNT, said["account_key"])
-                elif "path" in said:
-                    await self._keep(f"acme.challenge.{host}", CHALLENGE, f"{said['path']} {said['answer']}")
-                    await self._until_answered(host, said["path"], said["answer"])
-                    process.stdin.write(b"ready\n")
-                elif "record" in said:
-                    records.append((said["record"], said["answer"]))
-                    if error := await dns_command.run(config.dns_command, "present", *records[-1], environment):
-                        return error
-                    process.stdin.write(b"ready\n")
-                elif "certificate" in said:
-                    await self._keep(f"acme.{host}", CERTIFICATE, said["certificate"] + said["key"])
-                    return ""
-                else:
-                    return str(said["error"])
-            return "the client ended without a word"
-        finally:
-            if process.returncode is None:
-                with suppress(ProcessLookupError):
-                    process.kill()
-            await process.wait()
-            for record in records:
-                if error := await dns_command.run(config.dns_command, "cleanup", *record, environment):
-                    _log.warning("a record stays in DNS", record=record[0], reason=error)
+            await conversation.update_contact(self._store, settings)
+        except Refused as refused:
+            await self._fail(_CONTACT, refused, view, settings)
+        else:
+            await self._forgive(_CONTACT, view, settings)
 
-    async def _keep(self, name: str, purpose: str, content: str) -> None:
-        """Write a secret of ours, or a newer content of it."""
+    async def _take_advice(self, certificates: Collection[Stored], settings: Settings) -> None:
+        """Without a new window the former one holds."""
+        answers = await conversation.advice(settings, [one.facts.ari_id for one in certificates])
+        for one in certificates:
+            ari_id = one.facts.ari_id
+            answer = answers.get(ari_id, {"retry_after": _ADVICE_RETRY})
+            self._checks[ari_id] = next_check(self._clock.now(), answer["retry_after"])
+            if window := answer.get("window"):
+                labels = {records.ADVICE: f"{ari_id} {int(time_in_window(ari_id, *window))}"}
+                await self._store.update(partial(records.relabel, secret=one.secret, labels=labels))
 
-        def change(tx: Transaction) -> None:
-            stored = tx.secrets.by_name(name)
-            changed = Secret(id=new_id())
-            if stored is not None:
-                changed.CopyFrom(stored)
-            changed.spec.annotations.name = name
-            changed.spec.annotations.labels.update({PURPOSE: purpose, _ISSUER: "acme"})
-            changed.spec.data = content.encode()
-            if stored is None:
-                tx.create(changed)
-            else:
-                tx.update(changed)
+    async def _fail(self, key: str, refused: Refused, view: _View, settings: Settings, life: float = 0.0) -> None:
+        count = view.failures[key].count + 1 if key in view.failures else 1
+        failure = Failure(count, self._clock.now(), refused.why, refused.retry_after, life)
+        _log.warning("waiting to ask again", subject=key, reason=failure.why, again_in=failure.again_at - failure.at)
+        failures = view.failures | {key: failure}
+        if refused.for_all:
+            failures[_SERVER] = replace(failure, count=1)
+        await self._store.update(partial(records.set_failures, failures=failures, digest=settings.digest))
 
-        await self._store.update(change)
-
-    def _forget_challenges(self, tx: Transaction) -> None:
-        for secret in self._of(CHALLENGE):
-            if tx.secrets.get(secret.id) is not None:
-                tx.remove(secret)
-
-    async def _until_answered(self, host: str, path: str, answer: str) -> None:
-        """Wait until all nodes answer the challenge, as the server may ask any of them, and once only. Not for ever."""
-        cluster = self._store.cluster
-        constraints = cluster.spec.front_door_constraints if cluster is not None else ()
-        silent = {
-            node.status.address: node.description.hostname
-            for node in self._store.nodes
-            if node.status.state == NodeState.NODE_STATE_READY
-            and not node.description.door_trouble
-            and node_fits(constraints, node)
-        }
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_SPREAD):
-                while silent:
-                    said = await asyncio.gather(*(_ask(address, host, path) for address in silent))
-                    right = [address for address, one in zip(silent, said, strict=True) if one.endswith(answer)]
-                    for address in right:
-                        del silent[address]
-                    if silent:
-                        await asyncio.sleep(0.1)
-        await asyncio.sleep(_MOMENT)
-        if silent:
-            _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(silent.values()))
+    async def _forgive(self, key: str, view: _View, settings: Settings) -> None:
+        if key in view.failures:
+            failures = {other: one for other, one in view.failures.items() if other != key}
+            await self._store.update(partial(records.set_failures, failures=failures, digest=settings.digest))
 
 
-async def _ask(address: str, host: str, path: str) -> str:
-    """What a node answers at port 80."""
-    try:
-        async with asyncio.timeout(_ANSWER):
-            reader, writer = await asyncio.open_connection(address, 80)
-            try:
-                writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
-                return (await reader.read(4096)).decode(errors="replace").strip()
-            finally:
-                writer.close()
-    except (OSError, TimeoutError):
-        return ""
+def _obsolete(view: _View) -> list[Stored]:
+    """Managed certificates that will not be renewed: another one serves their host, or they have expired unused."""
+    now = view.now
+    fresh = {
+        internal: ByHost(one for one in view.good(internal) if is_valid(one, now) and now < one.renew_at)
+        for internal in (True, False)
+    }
+
+    def is_obsolete(one: Stored) -> bool:
+        if view.is_current(one) and now < one.facts.renew_at:
+            return False
+        if fresh[is_internal(one.host, view.cluster.spec.internal_domains)].covering(one.host):
+            return True
+        # Without it a route would no longer lead visitors to HTTPS.
+        return one.facts.end <= now and not any(map(one.facts.covers, view.routed))
+
+    return [one for one in view.certificates if one.is_managed and is_obsolete(one)]
+
+
+def _presumed_source(facts: Facts, settings: Settings | None) -> str:
+    """Earlier releases did not record it. Replacing all their certificates could reach the server's limits."""
+    if settings is None or ("(STAGING)" in facts.issuer and "staging" not in settings.server):
+        return _UNKNOWN
+    return settings.source
+
+
+def _read(pem: bytes) -> Facts | None:
+    with suppress(InvalidArgument):
+        return read(pem)
+    return None
 
 
 def _moment(now: float) -> datetime.datetime:
     return datetime.datetime.fromtimestamp(now, datetime.UTC)
-
-
-def _show_root(tx: Transaction, root: bytes) -> None:
-    """`flota swarm ca --internal` reads the root from the cluster object, as the content of secrets is never shown."""
-    stored = next(iter(tx.clusters), None)
-    if stored is not None and stored.internal_root != root:
-        changed = Cluster()
-        changed.CopyFrom(stored)
-        changed.internal_root = root
-        tx.update(changed)
-
-
-def _tell(tx: Transaction, host: str, trouble: str) -> None:
-    """Write into the services with a route of the host what is wrong, or that nothing is."""
-    for service in list(tx.services):
-        if any(route.host == host for route in service.spec.routes):
-            if service.certificate_troubles.get(host, "") == trouble:
-                continue
-            changed = Service()
-            changed.CopyFrom(service)
-            changed.certificate_troubles.pop(host, None)
-            if trouble:
-                changed.certificate_troubles[host] = trouble
-            tx.update(changed)

@@ -4,13 +4,23 @@ Hosts are those of routes; a wildcard can only be validated by DNS, not by HTTP.
 an ACME server's limits (Let's Encrypt: five failures an hour) are not reached.
 """
 
+import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from flota.manager.controllers.acme.facts import Facts
+from flota.rpc.auth.site_certificates import ByHost
+from flota.specs.syntax.traefik import web_port
 from flota.v1.objects_pb2 import Service
+from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.types_pb2 import PortConfig
 
-_FIRST_WAIT, _LONGEST_WAIT = 300.0, 86400.0
+_HOUR, _DAY = 3600.0, 86400.0
+_FIRST_WAIT, _SHORTEST_WAIT, _LONGEST_RETRY_AFTER = 300.0, 5.0, 7 * _DAY
+# Attempts per life of a certificate, at least, while its renewal fails: one in three hours for a life of six days.
+_ATTEMPTS = 48
+# Seconds between requests for advice: unless the server says otherwise, and the bounds of that (RFC 9773, 4.3).
+_USUAL_CHECK, _EARLIEST_CHECK, _LATEST_CHECK = 6 * _HOUR, 60.0, _DAY
 
 
 @dataclass(frozen=True)
@@ -20,11 +30,19 @@ class Failure:
     count: int
     at: float
     why: str
+    # Seconds: what the server has asked for, and the life of the certificate that was to be renewed. 0 = none.
+    retry_after: float = 0.0
+    life: float = 0.0
 
     @property
     def again_at(self) -> float:
         """When to try again."""
-        return self.at + min(_FIRST_WAIT * 2.0 ** min(self.count - 1, 20), _LONGEST_WAIT)
+        growth = 2.0 ** min(self.count - 1, 20)
+        longest = min(max(self.life / _ATTEMPTS, _SHORTEST_WAIT), _DAY) if self.life else _DAY
+        if self.retry_after:
+            # A server that keeps asking for a second is still asked less and less often.
+            return self.at + max(min(self.retry_after, _LONGEST_RETRY_AFTER), min(growth, longest))
+        return self.at + min(_FIRST_WAIT * growth, longest)
 
 
 @dataclass(frozen=True)
@@ -35,21 +53,54 @@ class Plan:
     wake_at: float | None = None
 
 
+def route_hosts(services: Iterable[Service]) -> set[str]:
+    """The hosts for which the front door ends TLS; the empty one stands for routes that take any host."""
+    services = list(services)
+    ports = (web_port(service.spec) for service in services)
+    has_proxy = any(port is not None and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in ports)
+    return {
+        route.host
+        for service in services
+        for route in service.spec.routes
+        if route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH
+        and not route.auth_only
+        # Labels are left to a service that publishes the web's ports itself.
+        and not (has_proxy and route.HasField("router"))
+    }
+
+
 def hosts_of(services: Iterable[Service], wildcards: bool = False) -> list[str]:
     """Those that could have a certificate, in the order of their names: wildcards come before hosts that they cover."""
-    hosts = {route.host for service in services for route in service.spec.routes}
-    return sorted(host for host in hosts if host and (wildcards or not host.startswith("*")))
+    return sorted(host for host in route_hosts(services) if host and (wildcards or not host.startswith("*")))
+
+
+def due_times(hosts: Iterable[str], certificates: Iterable[Facts], now: float) -> dict[str, float]:
+    """When each host needs another certificate. Of several for a host the one that is renewed last counts."""
+    index = ByHost(certificates)
+    return {host: max((one.renew_at for one in index.covering(host)), default=now) for host in hosts}
 
 
 def plan(hosts: Iterable[str], certificates: Iterable[Facts], failures: Mapping[str, Failure], now: float) -> Plan:
-    """What is to be done at `now`. Of several certificates for a host the one that lasts longest counts."""
-    certificates = list(certificates)
+    """What is to be done at `now`."""
     wake: list[float] = []
-    for host in hosts:
-        due = max((one.renew_at for one in certificates if one.covers(host)), default=now)
-        if host in failures:
-            due = max(due, failures[host].again_at)
-        if due <= now:
+    for host, due in due_times(hosts, certificates, now).items():
+        at = max(due, failures[host].again_at) if host in failures else due
+        if at <= now:
             return Plan(host)
-        wake.append(due)
+        wake.append(at)
     return Plan(wake_at=min(wake, default=None))
+
+
+def time_in_window(ari_id: str, start: float, end: float) -> float:
+    """A uniformly random time in the server's window (RFC 9773, 4.2); the same whoever asks, and however often."""
+    return start + (end - start) * int.from_bytes(hashlib.sha256(ari_id.encode()).digest()[:4]) / (1 << 32)
+
+
+def next_check(now: float, retry_after: float) -> float:
+    """When to ask for advice again; `retry_after` is 0 if the server has not said."""
+    return now + min(max(retry_after or _USUAL_CHECK, _EARLIEST_CHECK), _LATEST_CHECK)
+
+
+def is_hasty(replaced: Facts, obtained_at: float, now: float) -> bool:
+    """Whether a certificate was due almost as soon as it came. Repeating that would use up the server's limits."""
+    return now - obtained_at < min(_HOUR, (replaced.end - obtained_at) / 10)

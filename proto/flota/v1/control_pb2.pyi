@@ -757,22 +757,32 @@ class ListRoutesResponse(_message.Message):
         SECRET_FIELD_NUMBER: _builtins.int
         NAMES_FIELD_NUMBER: _builtins.int
         EXPIRES_AT_FIELD_NUMBER: _builtins.int
+        VALID_FROM_FIELD_NUMBER: _builtins.int
+        NEEDED_FOR_FIELD_NUMBER: _builtins.int
         secret: _builtins.str
         """Name of its secret."""
         @_builtins.property
         def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
         @_builtins.property
         def expires_at(self) -> _timestamp_pb2.Timestamp: ...
+        @_builtins.property
+        def valid_from(self) -> _timestamp_pb2.Timestamp: ...
+        @_builtins.property
+        def needed_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """Hosts of routes that have no valid certificate once this one has expired."""
+
         def __init__(
             self,
             *,
             secret: _builtins.str = ...,
             names: _abc.Iterable[_builtins.str] | None = ...,
             expires_at: _timestamp_pb2.Timestamp | None = ...,
+            valid_from: _timestamp_pb2.Timestamp | None = ...,
+            needed_for: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "valid_from", b"valid_from"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "names", b"names", "secret", b"secret"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "names", b"names", "needed_for", b"needed_for", "secret", b"secret", "valid_from", b"valid_from"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,6 +12,7 @@
 | 4 | deadlines of updates; updates that a user paused; tasks on standby |
 | 4 | stacks, their revisions and runs |
 | 4 | routers of labels, single sign-on and further options of routes; trusted proxies |
+| 4 | ACME: external account binding, profiles, retries of hosts |
 """
 
 LEVEL = 4

@@ -10,6 +10,8 @@ from flota.v1.routes_pb2 import HttpRoute
 # (secrets) and pages (configs), to which routes refer by their names.
 PURPOSE = "flota.front-door"
 CERTIFICATE, CHALLENGE, ACCOUNT, AUTHORITY, DNS = "certificate", "challenge", "account", "authority", "dns"
+# The key of an external account at the ACME server, KEY_ID:HMAC_KEY. Only managers read it.
+EAB = "eab"
 USERS, PAGE = "users", "page"
 # Configs with the middlewares and TLS options that Traefik's labels call NAME@file. Only managers read them.
 MIDDLEWARES = "middlewares"

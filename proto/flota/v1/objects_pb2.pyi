@@ -1236,6 +1236,27 @@ class Cluster(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class CertificateRetriesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> Global___CertificateRetry: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: Global___CertificateRetry | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1251,6 +1272,7 @@ class Cluster(_message.Message):
     FLOATING_ADDRESS_TERMS_FIELD_NUMBER: _builtins.int
     INTERNAL_ROOT_FIELD_NUMBER: _builtins.int
     FLOATING_ADDRESS_SUCCESSORS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_RETRIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     subnet_length: _builtins.int
     data_path_port: _builtins.int
@@ -1288,6 +1310,10 @@ class Cluster(_message.Message):
     def floating_address_successors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Nodes that ask for floating addresses although they have none: one of them takes over what is lost with a leader."""
 
+    @_builtins.property
+    def certificate_retries(self) -> _containers.MessageMap[_builtins.str, Global___CertificateRetry]:
+        """Hosts that wait before the ACME server is asked again. Keys that begin with @ are about the account or all hosts."""
+
     def __init__(
         self,
         *,
@@ -1306,11 +1332,52 @@ class Cluster(_message.Message):
         floating_address_terms: _builtins.int = ...,
         internal_root: _builtins.bytes = ...,
         floating_address_successors: _abc.Iterable[_builtins.str] | None = ...,
+        certificate_retries: _abc.Mapping[_builtins.str, Global___CertificateRetry] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Cluster: _TypeAlias = Cluster  # noqa: Y015
+
+@_typing.final
+class CertificateRetry(_message.Message):
+    """CertificateRetry records failed requests to the ACME server, so that a new leader keeps the wait."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    FAILED_AT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_FIELD_NUMBER: _builtins.int
+    LIFE_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    """Failures in a row."""
+    reason: _builtins.str
+    retry_after: _builtins.float
+    """Seconds: what the server has asked for, and the life of the certificate that was to be renewed. 0 = none."""
+    life: _builtins.float
+    settings: _builtins.str
+    """Digest of the ACME settings at that time; with other settings there is no wait."""
+    @_builtins.property
+    def failed_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        failed_at: _timestamp_pb2.Timestamp | None = ...,
+        reason: _builtins.str = ...,
+        retry_after: _builtins.float = ...,
+        life: _builtins.float = ...,
+        settings: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "failed_at", b"failed_at", "life", b"life", "reason", b"reason", "retry_after", b"retry_after", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CertificateRetry: _TypeAlias = CertificateRetry  # noqa: Y015

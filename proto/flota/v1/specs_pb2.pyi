@@ -763,6 +763,8 @@ class AcmeConfig(_message.Message):
     SERVER_FIELD_NUMBER: _builtins.int
     SERVER_ROOT_FIELD_NUMBER: _builtins.int
     DNS_COMMAND_FIELD_NUMBER: _builtins.int
+    EAB_SECRET_FIELD_NUMBER: _builtins.int
+    PROFILE_FIELD_NUMBER: _builtins.int
     email: _builtins.str
     """Where the signer sends word. Empty, and no server either = no certificates are asked for."""
     server: _builtins.str
@@ -773,6 +775,10 @@ class AcmeConfig(_message.Message):
     """A program on each manager that writes a record into DNS, by which the server sees that a host is ours (dns-01); empty =
     it asks the host itself (http-01).
     """
+    eab_secret: _builtins.str
+    """Name of the secret with the key of an external account (RFC 8555, 7.3.4); empty = none."""
+    profile: _builtins.str
+    """The kind of certificate to ask for, such as Let's Encrypt's `shortlived`; empty = the server's default."""
     def __init__(
         self,
         *,
@@ -780,10 +786,12 @@ class AcmeConfig(_message.Message):
         server: _builtins.str = ...,
         server_root: _builtins.str = ...,
         dns_command: _builtins.str = ...,
+        eab_secret: _builtins.str = ...,
+        profile: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dns_command", b"dns_command", "email", b"email", "server", b"server", "server_root", b"server_root"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dns_command", b"dns_command", "eab_secret", b"eab_secret", "email", b"email", "profile", b"profile", "server", b"server", "server_root", b"server_root"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

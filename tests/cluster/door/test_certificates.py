@@ -1,6 +1,7 @@
-"""Certificates that no server can look at the host for: wildcards by DNS, internal names by an own authority."""
+"""Certificates in a swarm: wildcards by DNS, internal names by an own authority, and renewals."""
 
 import socket
+import ssl
 import struct
 import threading
 from collections.abc import Iterator
@@ -9,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.door.test_front_door import Visitor, acme, asked, create, swarm
+from tests.cluster.door.pebble import pebble
+from tests.cluster.door.test_front_door import HOST, Visitor, acme, asked, create, swarm
 from tests.cluster.mesh.test_published_ports import own_address
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
@@ -69,3 +71,30 @@ def test_wildcards_are_proved_by_dns_and_internal_hosts_need_no_proof(
     internal = Visitor(m1.flota("swarm", "ca", "--internal").encode())
     wait_until(lambda: asked(internal, m1.address, host="intra.lan")[0] == 200, "the own authority is trusted")
     assert asked(visitor, m1.address, host="intra.lan")[0] == 0
+
+
+@pytest.mark.soak
+def test_a_certificate_is_renewed_before_it_expires(swarm: Swarm, tmp_path: Path) -> None:
+    m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
+    create(swarm, "shop", "--route", HOST)
+    with pebble(tmp_path / "pebble", 30, own_address(m1.address), f"{w1.address} {HOST}\n") as server:
+        flags = ("--acme-server", server.directory, "--acme-server-root", "-")
+        m1.exec(["flota", "swarm", "update", *flags], input=server.root)
+        context = ssl.create_default_context(cadata=server.signing_root().decode())
+
+        def serial() -> str:
+            """Raises SSLCertVerificationError for a certificate that has expired."""
+            try:
+                with (
+                    socket.create_connection((w1.address, 443), 10) as plain,
+                    context.wrap_socket(plain, server_hostname=HOST) as secure,
+                ):
+                    return str(secure.getpeercert()["serialNumber"])
+            except ssl.SSLCertVerificationError as error:
+                pytest.fail(str(error))
+            except OSError:
+                return ""
+
+        first = wait_until(serial, "there is a certificate", 90)
+        wait_until(lambda: serial() not in ("", first), "it is renewed", 60)
+        assert server.requests("is a replacement of")

@@ -1,11 +1,14 @@
 """Which host needs a certificate, and when."""
 
+from dataclasses import replace
+
 import pytest
 
 from flota.manager.controllers.acme.facts import Facts, read
-from flota.manager.controllers.acme.plan import Failure, Plan, hosts_of, plan
+from flota.manager.controllers.acme.plan import Failure, Plan, hosts_of, next_check, plan, time_in_window
 from flota.rpc.errors import InvalidArgument
 from flota.v1.objects_pb2 import Service
+from flota.v1.routes_pb2 import HttpRoute
 from tests.certificates import certificate_for
 
 DAY = 86400.0
@@ -50,9 +53,36 @@ def test_what_is_no_certificate_with_its_key_is_refused() -> None:
     assert not facts.covers("x.a.example.com")
     mark = b"-----BEGIN PRIVATE"
     for wrong, said in (
+        (certificate_for("a.example.com", rsa_bits=1024), "at least 2048 bits"),
         (b"hello", "no PEM certificate found"),
         (one.partition(mark)[0], "private key is missing"),
         (one.partition(mark)[0] + mark + other.partition(mark)[2], "private key is not the certificate's"),
     ):
         with pytest.raises(InvalidArgument, match=said):
             read(wrong)
+
+
+def test_hosts_whose_tls_ends_elsewhere_get_no_certificate() -> None:
+    service, traefik = Service(), Service()
+    service.spec.routes.add(host="own.example.com")
+    service.spec.routes.add(host="db.example.com", protocol=HttpRoute.PROTOCOL_PASSTHROUGH)
+    service.spec.routes.add(host="labels.example.com").router.name = "web"
+    traefik.spec.endpoint.ports.add(published_port=443, target_port=443)
+    assert hosts_of([service]) == ["labels.example.com", "own.example.com"]
+    assert hosts_of([service, traefik]) == ["own.example.com"]
+
+
+def test_a_certificate_of_six_days_is_renewed_early_and_retried_often() -> None:
+    short = Facts(("a.example.com",), 0.0, 6 * DAY)
+    assert short.renew_at == 3 * DAY
+    assert Failure(99, 0.0, "no", life=short.life).again_at == 3 * 3600
+    assert replace(short, advised_at=4 * DAY).renew_at == 4 * DAY
+    assert replace(short, advised_at=7 * DAY).renew_at == 3 * DAY, "advice must not let it expire"
+
+
+def test_the_server_s_times_are_followed_within_bounds() -> None:
+    assert Failure(1, 0.0, "no", retry_after=20).again_at == 20
+    assert Failure(1, 0.0, "no", retry_after=2 * DAY).again_at == 2 * DAY
+    assert Failure(11, 0.0, "no", retry_after=1).again_at == 1024
+    assert [next_check(0, said) for said in (0, 1, 7200, 9 * DAY)] == [6 * 3600, 60, 7200, DAY]
+    assert {int(time_in_window(f"key.{serial}", 10, 20)) for serial in range(200)} == set(range(10, 20))

@@ -5,6 +5,29 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'swarm_manager_leader{instance="m1"}', values: "1x30"}
+      # Six days: two are left of one, and one of the other.
+      - {series: 'flota_certificate_start_timestamp_seconds{instance="m1",host="fine",secret="a"}', values: "-345600x30"}
+      - {series: 'flota_certificate_expiry_timestamp_seconds{instance="m1",host="fine",secret="a"}', values: "172800x30"}
+      - {series: 'flota_certificate_start_timestamp_seconds{instance="m1",host="late",secret="b"}', values: "-431400x30"}
+      - {series: 'flota_certificate_expiry_timestamp_seconds{instance="m1",host="late",secret="b"}', values: "87000x30"}
+      - {series: 'flota_certificate_start_timestamp_seconds{instance="m1",host="over",secret="c"}', values: "-518400x30"}
+      - {series: 'flota_certificate_expiry_timestamp_seconds{instance="m1",host="over",secret="c"}', values: "60x30"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: CertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: m1, host: late, secret: b}
+            exp_annotations:
+              summary: The certificate of late expires in 1d 0h 0m 0s
+              description: flota doctor says why b is not renewed, if it comes from an ACME server.
+      - eval_time: 10m
+        alertname: CertificateExpired
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: m1, host: over, secret: c}
+            exp_annotations: {summary: The certificate of over has expired}
+  - interval: 1m
+    input_series:
+      - {series: 'swarm_manager_leader{instance="m1"}', values: "1x30"}
       - {series: 'swarm_manager_leader{instance="m2"}', values: "0x30"}
       - {series: 'flota_service_replicas_desired{instance="m1",service_name="web"}', values: "3x30"}
       - {series: 'flota_service_replicas_running{instance="m1",service_name="web"}', values: "3x10 2x20"}

@@ -1,0 +1,204 @@
+"""The leader's side of the talk with client.py, which runs as a separate process for each job."""
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+
+from flota.manager.controllers.acme import dns_command, records
+from flota.manager.controllers.acme.settings import Settings
+from flota.manager.store import Store
+from flota.specs.constraints import node_fits
+from flota.v1.front_door import ACCOUNT, CHALLENGE, EAB, PURPOSE
+from flota.v1.objects_pb2 import Secret
+from flota.v1.types_pb2 import NodeState
+
+_log = structlog.get_logger("acme")
+_CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
+# Seconds for an order, for any other job, for nodes to know what to answer, and for one node's answer.
+_ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
+_LONGEST_LINE = 1 << 20
+# Seconds in which a process that was replaced accepts its last connection.
+_MOMENT = 0.5
+Message = dict[str, Any]
+
+
+@dataclass(eq=False)
+class Refused(Exception):
+    """A job has failed. `retry_after`: seconds that the server has asked for, 0 = none."""
+
+    why: str
+    retry_after: float = 0.0
+    # Whether the server would refuse other hosts, too.
+    for_all: bool = False
+
+
+def account_of(store: Store, settings: Settings) -> Secret | None:
+    """An account is bound for good, so each external account has its own."""
+    accounts = records.secrets_for(store, ACCOUNT)
+    key_id = settings.eab_key_id
+    return next((one for one in accounts if one.spec.annotations.labels.get(records.KEY_ID, "") == key_id), None)
+
+
+async def obtain(store: Store, settings: Settings, host: str, replaces: str) -> bytes:
+    """A new certificate with its chain and key. Raises Refused."""
+    job = _account_job(store, settings) | {
+        "host": host, "dns": bool(settings.dns_command), "profile": settings.profile, "replaces": replaces,
+    }  # fmt: skip
+    environment, presented = dict(settings.dns_environment), list[tuple[str, str]]()
+    try:
+        async with _client(job, _ORDER_LIMIT + (dns_command.LIMIT if settings.dns_command else 0)) as (said, go_on):
+            async for message in said:
+                if "certificate" in message:
+                    return str(message["certificate"] + message["key"]).encode()
+                if "path" in message:
+                    await _publish(store, host, message["path"], message["answer"])
+                elif "record" in message:
+                    presented.append((message["record"], message["answer"]))
+                    if error := await dns_command.run(settings.dns_command, "present", *presented[-1], environment):
+                        raise Refused(error)
+                else:
+                    await _note_account(store, settings, message)
+                    continue
+                go_on()
+        raise Refused("the client ended without a word")
+    finally:
+        for record in presented:
+            if error := await dns_command.run(settings.dns_command, "cleanup", *record, environment):
+                _log.warning("a record stays in DNS", record=record[0], reason=error)
+
+
+async def update_contact(store: Store, settings: Settings) -> None:
+    """Tell the server the account's e-mail address. Raises Refused."""
+    async with _client(_account_job(store, settings), _LIMIT) as (said, _):
+        async for message in said:
+            await _note_account(store, settings, message)
+            if "contact" in message:
+                return
+    raise Refused("the client ended without a word")
+
+
+async def advice(settings: Settings, ari_ids: list[str]) -> dict[str, Message]:
+    """The client's messages by certificate; some are missing after a failure."""
+    found = {}
+    job = {"server": settings.server, "server_root": settings.server_root, "advice": ari_ids}
+    try:
+        async with _client(job, _LIMIT) as (said, _):
+            async for message in said:
+                found[message["advice"]] = message
+    except Refused as refused:
+        _log.warning("no advice on when to renew certificates", reason=refused.why)
+        if refused.retry_after:
+            return {one: {"retry_after": refused.retry_after} for one in ari_ids} | found
+    return found
+
+
+def _account_job(store: Store, settings: Settings) -> Message:
+    if settings.eab_secret and not settings.eab_key_id:
+        raise Refused(f"there is no secret {settings.eab_secret} with the label {PURPOSE}={EAB}")
+    account = account_of(store, settings) or Secret()
+    return {
+        "server": settings.server,
+        "server_root": settings.server_root,
+        "email": settings.email,
+        "account_key": account.spec.data.decode(),
+        "eab": [settings.eab_key_id, settings.eab_key] if settings.eab_key_id else None,
+    }
+
+
+async def _note_account(store: Store, settings: Settings, message: Message) -> None:
+    if "account_key" in message:
+        key, labels = message["account_key"].encode(), {PURPOSE: ACCOUNT, records.KEY_ID: settings.eab_key_id}
+        await store.update(lambda tx: records.put(tx, None, records.ACCOUNT_NAME, key, labels))
+    elif (account := account_of(store, settings)) is not None:
+        await store.update(lambda tx: records.relabel(tx, account, {records.CONTACT: settings.contact}))
+
+
+@asynccontextmanager
+async def _client(
+    job: Mapping[str, Any], limit: float
+) -> AsyncIterator[tuple[AsyncIterator[Message], Callable[[], None]]]:
+    """The client's messages, and a function that tells it that a challenge is ready. Raises Refused."""
+    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *_CLIENT, stdin=pipe, stdout=pipe, stderr=nothing, limit=_LONGEST_LINE
+        )
+    except OSError as error:
+        raise Refused(f"the ACME client does not start: {error}") from None
+    stdin, stdout = process.stdin, process.stdout
+    assert stdin is not None
+    assert stdout is not None
+    try:
+        stdin.write(f"{json.dumps(job)}\n".encode())
+        async with asyncio.timeout(limit):
+            yield _messages(stdout), lambda: stdin.write(b"ready\n")
+    except TimeoutError:
+        raise Refused(f"no result within {limit:.0f} s") from None
+    finally:
+        if process.returncode is None:
+            with suppress(ProcessLookupError):
+                process.kill()
+        await process.communicate()
+
+
+async def _messages(lines: asyncio.StreamReader) -> AsyncIterator[Message]:
+    try:
+        async for line in lines:
+            message: Message = json.loads(line)
+            if "error" in message:
+                raise Refused(message["error"], message["retry_after"], message["for_all"])
+            yield message
+    except ValueError as error:
+        raise Refused(f"the ACME client's answer cannot be read: {error}") from None
+
+
+async def _publish(store: Store, host: str, path: str, answer: str) -> None:
+    """Have the front doors answer the challenge. The loop removes its secret."""
+    content = f"{path} {answer}".encode()
+    await store.update(lambda tx: records.put(tx, None, "acme-challenge", content, {PURPOSE: CHALLENGE}))
+    await _until_answered(store, host, path, answer)
+
+
+async def _until_answered(store: Store, host: str, path: str, answer: str) -> None:
+    """Wait until all nodes answer the challenge, as the server may ask any of them, and once only. Not for ever."""
+    cluster = store.cluster
+    constraints = cluster.spec.front_door_constraints if cluster is not None else ()
+    silent = {
+        node.status.address: node.description.hostname
+        for node in store.nodes
+        if node.status.state == NodeState.NODE_STATE_READY
+        and not node.description.door_trouble
+        and node_fits(constraints, node)
+    }
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_SPREAD):
+            while silent:
+                said = await asyncio.gather(*(_ask(address, host, path) for address in silent))
+                right = [address for address, one in zip(silent, said, strict=True) if one.endswith(answer)]
+                for address in right:
+                    del silent[address]
+                if silent:
+                    await asyncio.sleep(0.1)
+    await asyncio.sleep(_MOMENT)
+    if silent:
+        _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(silent.values()))
+
+
+async def _ask(address: str, host: str, path: str) -> str:
+    """What a node answers at port 80."""
+    try:
+        async with asyncio.timeout(_ANSWER):
+            reader, writer = await asyncio.open_connection(address, 80)
+            try:
+                writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
+                return (await reader.read(4096)).decode(errors="replace").strip()
+            finally:
+                writer.close()
+    except (OSError, TimeoutError):
+        return ""

@@ -1,0 +1,50 @@
+"""Which certificates visitors depend on, for `doctor` and the metrics."""
+
+import asyncio
+from dataclasses import dataclass, field
+
+from flota.manager.controllers.acme.plan import route_hosts
+from flota.manager.controllers.acme.records import is_managed, secrets_for
+from flota.manager.store import Store
+from flota.rpc.auth.site_certificates import ByHost, summary, wildcard_of
+from flota.v1.front_door import CERTIFICATE
+
+
+@dataclass
+class Listed:
+    """A certificate by its secret's name; times are wall seconds."""
+
+    secret: str
+    names: tuple[str, ...]
+    begin: float
+    end: float
+    # Hosts that have no valid certificate after its end.
+    needed_for: list[str] = field(default_factory=list)
+
+
+async def listed(store: Store, now: float) -> list[Listed]:
+    """All certificates that can be read."""
+    found, given = list[Listed](), set[str]()
+    for secret in secrets_for(store, CERTIFICATE):
+        if facts := summary(secret.spec.data):
+            found.append(Listed(secret.spec.annotations.name, facts.names, facts.begin, facts.end))
+            given.update(() if is_managed(secret) else facts.names)
+        # The event loop carries heartbeats, too.
+        await asyncio.sleep(0)
+    hosts = route_hosts(store.services) if found else set()
+    # Routes for many hosts are also reached by the names of users' own certificates.
+    hosts |= {name for name in given if "" in hosts or wildcard_of(name) in hosts}
+    index = ByHost(found)
+    for host in sorted(hosts - {""}):
+        if covering := index.covering(host):
+            _last(covering, now).needed_for.append(host)
+    return found
+
+
+def _last(certificates: list[Listed], now: float) -> Listed:
+    """The one that ends last, of those that follow one another without a gap."""
+    last, *later = sorted(certificates, key=lambda one: one.begin)
+    for one in later:
+        if one.begin <= max(now, last.end) and one.end > last.end:
+            last = one
+    return last

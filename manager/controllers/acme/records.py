@@ -1,0 +1,154 @@
+"""What the certificate loop keeps in the store: its secrets, the retries of hosts, and what users are told.
+
+The loop finds its secrets by their labels, never by name, and takes only names that are free. So no host and no user's
+secret can be mistaken for one of them.
+"""
+
+import itertools
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from flota.manager.controllers.acme.facts import Facts
+from flota.manager.controllers.acme.plan import Failure
+from flota.manager.store import Store, Transaction
+from flota.v1.front_door import PURPOSE
+from flota.v1.ids import new_id
+from flota.v1.objects_pb2 import CertificateRetry, Cluster, Secret, Service
+
+# Of all secrets that the loop has made.
+ISSUER = f"{PURPOSE}.issuer"
+# Of certificates: Settings.source, when it came (wall seconds), and the server's advice ("ARI_ID SECONDS").
+SOURCE, OBTAINED, ADVICE = f"{PURPOSE}.source", f"{PURPOSE}.obtained", f"{PURPOSE}.renew"
+# Of accounts: the id of the external account's key, and Settings.contact.
+KEY_ID, CONTACT = f"{PURPOSE}.key-id", f"{PURPOSE}.contact"
+ACCOUNT_NAME = "acme.account"
+
+
+@dataclass(frozen=True)
+class Stored:
+    """A certificate and its secret."""
+
+    secret: Secret
+    facts: Facts
+
+    @classmethod
+    def of(cls, secret: Secret, facts: Facts) -> "Stored":
+        """With the advice, unless that was for an earlier content: older releases renew and keep the labels."""
+        ari_id, _, at = secret.spec.annotations.labels.get(ADVICE, "").partition(" ")
+        if ari_id and ari_id == facts.ari_id:
+            with suppress(ValueError):
+                facts = replace(facts, advised_at=int(at))
+        return cls(secret, facts)
+
+    @property
+    def is_managed(self) -> bool:
+        """Whether the loop has made it."""
+        return is_managed(self.secret)
+
+    @property
+    def host(self) -> str:
+        """The one that a managed certificate is for."""
+        host = self.secret.spec.annotations.name.removeprefix("acme.")
+        return host if host in self.facts.names else self.facts.names[0]
+
+    def label(self, key: str) -> str:
+        """Empty if there is none."""
+        return self.secret.spec.annotations.labels.get(key, "")
+
+
+def is_managed(secret: Secret) -> bool:
+    """Whether the loop has made it."""
+    return ISSUER in secret.spec.annotations.labels
+
+
+def secrets_for(store: Store, purpose: str) -> list[Secret]:
+    """Those with this value of the front door's label."""
+    return [one for one in store.secrets if one.spec.annotations.labels.get(PURPOSE) == purpose]
+
+
+def certificate_name(host: str) -> str:
+    """For a new secret."""
+    return f"acme.{host}" if f"acme.{host}" != ACCOUNT_NAME else f"acme.{host}_host"
+
+
+def put(tx: Transaction, former: Secret | None, name: str, content: bytes, labels: Mapping[str, str]) -> None:
+    """Give `former` the content and labels; without one, make a secret of this name, or NAME_2 if that is taken."""
+    stored = tx.secrets.get(former.id) if former is not None else None
+    changed = Secret(id=new_id())
+    if stored is not None:
+        changed.CopyFrom(stored)
+    else:
+        names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
+        changed.spec.annotations.name = next(one for one in names if tx.secrets.by_name(one) is None)
+    changed.spec.annotations.labels.update({**labels, ISSUER: "acme"})
+    changed.spec.data = content
+    (tx.create if stored is None else tx.update)(changed)
+
+
+def relabel(tx: Transaction, secret: Secret, labels: Mapping[str, str]) -> None:
+    """Set these labels, if the secret still exists."""
+    stored = tx.secrets.get(secret.id)
+    if stored is not None and any(stored.spec.annotations.labels.get(key) != labels[key] for key in labels):
+        put(tx, stored, "", stored.spec.data, labels)
+
+
+def remove(tx: Transaction, secrets: Iterable[Secret]) -> None:
+    """Those that still exist, and that no service mounts."""
+    for secret in secrets:
+        if (stored := tx.secrets.get(secret.id)) is not None and not tx.services.by("secret", secret.id):
+            tx.remove(stored)
+
+
+def failures_of(cluster: Cluster, digest: str) -> dict[str, Failure]:
+    """Those that happened with these settings."""
+    return {
+        host: Failure(one.count, one.failed_at.ToNanoseconds() / 1e9, one.reason, one.retry_after, one.life)
+        for host, one in cluster.certificate_retries.items()
+        if one.settings == digest
+    }
+
+
+def set_failures(tx: Transaction, failures: Mapping[str, Failure], digest: str) -> None:
+    """Replace all."""
+    for stored in list(tx.clusters):
+        changed = Cluster()
+        changed.CopyFrom(stored)
+        changed.certificate_retries.clear()
+        for host, one in failures.items():
+            retry = CertificateRetry(
+                count=one.count, reason=one.why, retry_after=one.retry_after, life=one.life, settings=digest
+            )
+            retry.failed_at.FromMilliseconds(round(one.at * 1000))
+            changed.certificate_retries[host].CopyFrom(retry)
+        if changed != stored:
+            tx.update(changed)
+
+
+def show_root(tx: Transaction, root: bytes) -> None:
+    """`flota swarm ca --internal` reads the root from the cluster object, as the content of secrets is never shown."""
+    stored = next(iter(tx.clusters), None)
+    if stored is not None and stored.internal_root != root:
+        changed = Cluster()
+        changed.CopyFrom(stored)
+        changed.internal_root = root
+        tx.update(changed)
+
+
+def misinformed(service: Service, troubles: Mapping[str, str]) -> bool:
+    """Whether the service shows other troubles than those of its hosts."""
+    return dict(service.certificate_troubles) != _troubles_of(service, troubles)
+
+
+def tell(tx: Transaction, service_id: str, troubles: Mapping[str, str]) -> None:
+    """Write the troubles of its hosts into the service."""
+    if (stored := tx.services.get(service_id)) is not None:
+        changed = Service()
+        changed.CopyFrom(stored)
+        changed.certificate_troubles.clear()
+        changed.certificate_troubles.update(_troubles_of(stored, troubles))
+        tx.update(changed)
+
+
+def _troubles_of(service: Service, troubles: Mapping[str, str]) -> dict[str, str]:
+    return {route.host: troubles[route.host] for route in service.spec.routes if troubles.get(route.host)}

@@ -1,0 +1,76 @@
+"""The swarm's ACME settings, with the secrets that belong to them."""
+
+import hashlib
+import re
+from dataclasses import dataclass, field
+
+from flota.manager.controllers.acme.dns_command import variables
+from flota.manager.store import Store
+from flota.rpc.errors import InvalidArgument
+from flota.v1.front_door import DNS, EAB, PURPOSE
+
+LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
+_BINDING = re.compile(r"([\x21-\x7e]{1,256}):([A-Za-z0-9_+/-]{16,1024})={0,2}")
+
+
+@dataclass(frozen=True)
+class Settings:
+    """See AcmeConfig."""
+
+    server: str
+    server_root: str
+    email: str
+    profile: str
+    dns_command: str
+    dns_environment: tuple[tuple[str, str], ...] = field(repr=False)
+    eab_secret: str
+    # Empty if there is no such secret.
+    eab_key_id: str
+    eab_key: str = field(repr=False)
+    # Ids of the secrets that were read.
+    secrets: tuple[str, ...]
+
+    @property
+    def source(self) -> str:
+        """Where certificates come from; those of another source are replaced."""
+        return f"{self.server} {_digest(''.join(self.server_root.split()), self.profile)}"
+
+    @property
+    def digest(self) -> str:
+        """Changes with any setting. Users can read it, so it depends on the secrets' ids and not on their contents."""
+        return _digest(self.source, self.email, self.dns_command, self.eab_secret, *self.secrets)
+
+    @property
+    def contact(self) -> str:
+        """Changes when the server has to be told of another address."""
+        return _digest(self.server, self.email)
+
+
+def settings_of(store: Store) -> Settings | None:
+    """None if no certificates are to be asked for."""
+    if store.cluster is None or not ((config := store.cluster.spec.acme).email or config.server):
+        return None
+    used = [one for one in store.secrets if one.spec.annotations.labels.get(PURPOSE) == DNS and config.dns_command]
+    used.sort(key=lambda one: (one.meta.created_at.ToNanoseconds(), one.id))
+    environment = {k: v for one in used for k, v in variables(one.spec.data.decode(errors="replace")).items()}
+    key_id = key = ""
+    eab = store.secrets.by_name(config.eab_secret) if config.eab_secret else None
+    if eab is not None and eab.spec.annotations.labels.get(PURPOSE) == EAB:
+        key_id, key = read_binding(eab.spec.data)
+        used.append(eab)
+    return Settings(
+        config.server or LETS_ENCRYPT, config.server_root, config.email, config.profile, config.dns_command,
+        tuple(environment.items()), config.eab_secret, key_id, key, tuple(one.id for one in used),
+    )  # fmt: skip
+
+
+def read_binding(data: bytes) -> tuple[str, str]:
+    """The key id, and the HMAC key in base64url. Raises InvalidArgument."""
+    found = _BINDING.fullmatch(data.decode(errors="replace").strip())
+    if found is None or len(found[2]) % 4 == 1:
+        raise InvalidArgument("an external account binding is one line, KEY_ID:HMAC_KEY, with the key in base64url")
+    return found[1], found[2].replace("+", "-").replace("/", "_")
+
+
+def _digest(*parts: str) -> str:
+    return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:12]

@@ -1,0 +1,58 @@
+"""Doctor and the metrics tell of the certificates that visitors depend on."""
+
+import time
+
+from prometheus_client import CollectorRegistry
+
+from flota.cli.doctor.certificates import expiry
+from flota.manager.clock import timestamp
+from flota.manager.controllers.acme.expiry import listed
+from flota.manager.metrics.certificates import CertificateMetrics
+from flota.manager.store import LocalProposer, Store
+from flota.v1.control_pb2 import ListRoutesResponse
+from flota.v1.front_door import CERTIFICATE, PURPOSE
+from flota.v1.objects_pb2 import Secret, Service
+from tests.certificates import certificate_for
+
+# Secret → host, and validity in days from now.
+CERTIFICATES = {
+    "short": ("short.org", (-4, 2)),
+    "late": ("late.org", (-5, 1)),
+    "year": ("year.org", (-345, 20)),
+    "over": ("over.org", (-90, -1)),
+    "early": ("early.org", (1, 90)),
+    "last-year": ("shop.example.com", (-90, -1)),
+    "this-year": ("*.example.com", (-89, 1)),
+    "next-year": ("*.example.com", (0.5, 90)),
+}
+
+
+async def test_only_a_host_s_last_certificate_counts() -> None:
+    store, service, registry = Store(), Service(id="s"), CollectorRegistry()
+    LocalProposer(store)
+    for name, (host, days) in CERTIFICATES.items():
+        secret = Secret(id=name)
+        secret.spec.annotations.name, secret.spec.data = name, certificate_for(host, days=days)
+        secret.spec.annotations.labels[PURPOSE] = CERTIFICATE
+        await store.update(lambda tx, secret=secret: tx.create(secret))
+        service.spec.routes.add(host=host.replace("*", "shop"))
+    await store.update(lambda tx: tx.create(service))
+    answer = ListRoutesResponse()
+    for one in await listed(store, time.time()):
+        dates = {"valid_from": timestamp(one.begin), "expires_at": timestamp(one.end)}
+        answer.certificates.add(secret=one.secret, names=one.names, needed_for=one.needed_for, **dates)
+    said = [str(finding) for finding in expiry(answer.certificates, time.time())]
+    expected = (
+        "last-year expired on", "over for over.org expired on", "late for late.org expires on",
+        "year for year.org expires on", "early for early.org is not valid before", "valid certificates: 2",
+    )  # fmt: skip
+    assert [sum(words in line for line in said) for words in expected] == [1] * len(said)
+
+    metrics, name = CertificateMetrics(store, registry), "flota_certificate_expiry_timestamp_seconds"
+    await metrics.look()
+    labels = {"host": "shop.example.com", "secret": "next-year"}
+    assert round((registry.get_sample_value(name, labels) - time.time()) / 86400) == 90
+    assert registry.get_sample_value(name, labels | {"secret": "last-year"}) is None
+    await store.update(lambda tx: tx.remove(tx.services.get("s")))
+    await metrics.look()
+    assert registry.get_sample_value(name, labels) is None
