@@ -26,6 +26,7 @@ _IMPORTS = (
     "_strptime",
     "cryptography.hazmat.backends.openssl.backend",
     "encodings.idna",
+    "tomllib",
     "flota.rpc.auth.authentication",
     "flota.base.child",
     "flota.rpc.grpc_workarounds.draining_loop",

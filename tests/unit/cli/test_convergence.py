@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from flota.specs.convergence import Convergence, Goal, reason, update_mark
+from flota.specs.stability import Stability
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy, TaskState, UpdateStatus
 
@@ -311,13 +312,12 @@ def test_of_a_job_one_task_is_enough_to_have_started() -> None:
 
 def test_a_service_that_is_stable_leaves_nothing_to_wake_up_for_while_another_is_not() -> None:
     """Else the wait for several would not wait at all, but look again and again."""
-    from flota.client.waiting import Display, Waiter
-
     there, missing = service(1), service(1)
     there.spec.update.monitor.SetInParent()
     missing.id = "s2"
-    waiter = Waiter(None, [there, missing], Display())  # type: ignore[arg-type]  # nobody is asked
-    waiter._services["s"].observe_task(Tasks(there)(1))
-    assert waiter._look() is False
-    patience = waiter._next_check()
+    services = {"s": Convergence(there), "s2": Convergence(missing)}
+    services["s"].observe_task(Tasks(there)(1))
+    stability = Stability(services, 0.0, None)
+    assert stability.check(0.0) is False
+    patience = stability.next_check(0.0)
     assert patience is None or patience > 0.5
