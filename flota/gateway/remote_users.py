@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -19,6 +20,7 @@ from aiohttp import web
 from flota.gateway.backend import Backend
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.identity import MANAGER_OU, SERVER_OU, USER_OU, WORKER_OU, Identity, Shown
+from flota.rpc.auth.rights import RECORDED
 from flota.rpc.channels import local_channel, node_channel
 from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.forward import on_behalf_of
@@ -26,6 +28,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueServerCertificateRequest, IssueServerCertificateResponse
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.containers_pb2 import CreateContainerRequest
+from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InfoRequest
 from flota.v1.users_pb2 import HoldRightRequest
 from flota.v1.users_pb2_grpc import UsersStub
@@ -105,9 +108,9 @@ class PersonBackend(Backend):
         """Raises AioRpcError when the user may not call that method of this machine."""
         (await self._held(path, name)).cancel()
 
-    async def _held(self, path: str, name: str) -> Any:
+    async def _held(self, path: str, name: str, id: str = "", error: str = "") -> Any:
         """A stream that stays open while the user has the right. Raises AioRpcError."""
-        stream = self._users.HoldRight(HoldRightRequest(method=path, name=name))
+        stream = self._users.HoldRight(HoldRightRequest(method=path, name=name, id=id, error=error))
         if await stream.read() is grpc.aio.EOF:
             raise Unavailable("no manager answers whether that is allowed: try again in a moment")
         return stream
@@ -119,13 +122,25 @@ class PersonBackend(Backend):
         if path in _NAMED_BY_START:
             first = await anext(request)
             request = _chain(first, request)
-        right = await self._held(path, _subject(getattr(first, "start", first)))
+        name, id = _subject(getattr(first, "start", first)), new_id()
+        right = await self._held(path, name, id)
         call = await begin(details, request)
-        if not hasattr(call, "add_done_callback") or call.done():
+        if not hasattr(call, "add_done_callback"):
             right.cancel()
             return call
-        watching = asyncio.create_task(self._watch(right, path, call), name="a user's right")
-        call.add_done_callback(lambda _: watching.cancel())
+
+        async def follow() -> None:
+            watching = asyncio.create_task(self._watch(right, path, call), name="a user's right")
+            try:
+                if await call.code() not in (grpc.StatusCode.OK, grpc.StatusCode.CANCELLED) and path in RECORDED:
+                    with suppress(grpc.aio.AioRpcError, Unavailable, TimeoutError):
+                        async with asyncio.timeout(_PATIENCE):
+                            (await self._held(path, name, id, await call.details() or "failed")).cancel()
+            finally:
+                watching.cancel()
+                right.cancel()
+
+        self._own.keep(follow(), "the result of a user's call")
         return call
 
     async def _watch(self, right: Any, path: str, call: Any) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import datetime
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 from flota.manager.access.webhooks import remove_webhooks
@@ -35,6 +35,8 @@ from flota.v1.users_pb2 import (
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
 # Users, at most: they are all stored in the cluster object.
 MOST = 1000
+# Seconds for which the audit record of a machine's own call waits for its result. A later failure is another record.
+_RESULT_WITHIN = 5.0
 
 
 class Users(users_pb2_grpc.UsersServicer):
@@ -44,6 +46,8 @@ class Users(users_pb2_grpc.UsersServicer):
         """`note` records what users ask of the managers' machines."""
         self._store = store
         self._note = note
+        # By user and id of the request: the function that ends the call's audit record.
+        self._unrecorded: dict[tuple[str, str], Callable[[str], None]] = {}
         self._clock = clock or SystemClock()
 
     async def CreateUser(self, request: CreateUserRequest, context: Any) -> CreateUserResponse:
@@ -104,11 +108,21 @@ class Users(users_pb2_grpc.UsersServicer):
             check_call_here(method.path, caller)
         except PermissionDenied as error:
             refusal = error
+        key = caller.user, request.id
         if self._note is not None and method.path in RECORDED:
-            self._note(method, caller, request)(str(refusal or ""))
+            end = self._unrecorded.pop(key, None) or self._note(method, caller, request)
+            if refusal is not None or request.error or not request.id:
+                end(str(refusal or request.error))
+            else:
+                self._unrecorded[key] = end
         if refusal is not None:
             raise refusal
-        yield HoldRightResponse()
+        try:
+            yield HoldRightResponse()
+            await asyncio.sleep(_RESULT_WITHIN)
+        finally:
+            if (waiting := self._unrecorded.pop(key, None)) is not None:
+                waiting("")
         await asyncio.Event().wait()
 
 

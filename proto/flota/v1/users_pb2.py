@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/users.proto\x12\x08\x66lota.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\"\xb6\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06serial\x18\x05 \x01(\t\x12\x0e\n\x06stacks\x18\x06 \x03(\t\"%\n\x05Owner\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\"`\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0e\n\x06stacks\x18\x04 \x03(\t\"U\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\"\x12\n\x10ListUsersRequest\"2\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.flota.v1.User\"!\n\x11RemoveUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12RemoveUserResponse\"0\n\x10HoldRightRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x13\n\x11HoldRightResponse*h\n\x08UserRole\x12\x19\n\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10USER_ROLE_VIEWER\x10\x01\x12\x16\n\x12USER_ROLE_OPERATOR\x10\x02\x12\x13\n\x0fUSER_ROLE_ADMIN\x10\x03\x32\xd7\x02\n\x05Users\x12S\n\nCreateUser\x12\x1b.flota.v1.CreateUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tListUsers\x12\x1a.flota.v1.ListUsersRequest\x1a\x1b.flota.v1.ListUsersResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRemoveUser\x12\x1b.flota.v1.RemoveUserRequest\x1a\x1c.flota.v1.RemoveUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\tHoldRight\x12\x1a.flota.v1.HoldRightRequest\x1a\x1b.flota.v1.HoldRightResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/users.proto\x12\x08\x66lota.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\"\xb6\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06serial\x18\x05 \x01(\t\x12\x0e\n\x06stacks\x18\x06 \x03(\t\"%\n\x05Owner\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\"`\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0e\n\x06stacks\x18\x04 \x03(\t\"U\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\"\x12\n\x10ListUsersRequest\"2\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.flota.v1.User\"!\n\x11RemoveUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12RemoveUserResponse\"K\n\x10HoldRightRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\x13\n\x11HoldRightResponse*h\n\x08UserRole\x12\x19\n\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10USER_ROLE_VIEWER\x10\x01\x12\x16\n\x12USER_ROLE_OPERATOR\x10\x02\x12\x13\n\x0fUSER_ROLE_ADMIN\x10\x03\x32\xd7\x02\n\x05Users\x12S\n\nCreateUser\x12\x1b.flota.v1.CreateUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tListUsers\x12\x1a.flota.v1.ListUsersRequest\x1a\x1b.flota.v1.ListUsersResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRemoveUser\x12\x1b.flota.v1.RemoveUserRequest\x1a\x1c.flota.v1.RemoveUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\tHoldRight\x12\x1a.flota.v1.HoldRightRequest\x1a\x1b.flota.v1.HoldRightResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,8 +41,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERS'].methods_by_name['RemoveUser']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_USERS'].methods_by_name['HoldRight']._loaded_options = None
   _globals['_USERS'].methods_by_name['HoldRight']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
-  _globals['_USERROLE']._serialized_start=697
-  _globals['_USERROLE']._serialized_end=801
+  _globals['_USERROLE']._serialized_start=724
+  _globals['_USERROLE']._serialized_end=828
   _globals['_USER']._serialized_start=89
   _globals['_USER']._serialized_end=271
   _globals['_OWNER']._serialized_start=273
@@ -60,9 +60,9 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REMOVEUSERRESPONSE']._serialized_start=604
   _globals['_REMOVEUSERRESPONSE']._serialized_end=624
   _globals['_HOLDRIGHTREQUEST']._serialized_start=626
-  _globals['_HOLDRIGHTREQUEST']._serialized_end=674
-  _globals['_HOLDRIGHTRESPONSE']._serialized_start=676
-  _globals['_HOLDRIGHTRESPONSE']._serialized_end=695
-  _globals['_USERS']._serialized_start=804
-  _globals['_USERS']._serialized_end=1147
+  _globals['_HOLDRIGHTREQUEST']._serialized_end=701
+  _globals['_HOLDRIGHTRESPONSE']._serialized_start=703
+  _globals['_HOLDRIGHTRESPONSE']._serialized_end=722
+  _globals['_USERS']._serialized_start=831
+  _globals['_USERS']._serialized_end=1174
 # @@protoc_insertion_point(module_scope)

@@ -253,19 +253,26 @@ class HoldRightRequest(_message.Message):
 
     METHOD_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
     method: _builtins.str
     """/flota.v1.Containers/CreateContainer"""
     name: _builtins.str
     """What it is about, for the audit log."""
+    id: _builtins.str
+    """Random. A second request with the same id and an `error` gives the audit log the result of a call that failed."""
+    error: _builtins.str
     def __init__(
         self,
         *,
         method: _builtins.str = ...,
         name: _builtins.str = ...,
+        id: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["method", b"method", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "id", b"id", "method", b"method", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,6 +17,7 @@ from flota.rpc.auth.callers import Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.key_requests import create_request
 from flota.rpc.channels import node_channel
+from flota.rpc.errors import NotFound
 from flota.rpc.servers import local_server, node_server
 from flota.v1 import containers_pb2_grpc, users_pb2_grpc
 from flota.v1.containers_pb2 import (
@@ -40,6 +41,8 @@ class Containers(containers_pb2_grpc.ContainersServicer):
         return ListContainersResponse()
 
     async def StartContainer(self, request: Any, context: Any) -> StartContainerResponse:
+        if request.id == "gone":
+            raise NotFound("no such container")
         return StartContainerResponse()
 
     async def WatchContainers(self, request: Any, context: Any) -> AsyncIterator[ContainerEvent]:
@@ -61,14 +64,15 @@ class Machine:
         Identity.store(folder / "m1", signed, own_key, root)
         self.identity, self.address = Identity(folder / "m1"), free_address()
         self.trust = Trust(root, users={name: User(name=name, role=role, serial="1") for name, role in ROLES.items()})
-        self.told: list[str] = []
+        self.told: asyncio.Queue[str] = asyncio.Queue()
         self.worker, self._socket = local_server(folder / "worker.sock"), folder / "worker.sock"
         containers_pb2_grpc.add_ContainersServicer_to_server(Containers(), self.worker)
         self.manager = node_server(self.identity, lambda: self.trust, self.address)
         users_pb2_grpc.add_UsersServicer_to_server(Users(cast(Any, None), note=self._note), self.manager)
 
     def _note(self, method: Any, caller: Any, request: Any) -> Any:
-        return lambda error: self.told.append(f"{caller.user} {method.path.rpartition('/')[2]} {request.name}: {error}")
+        call = f"{caller.user} {method.path.rpartition('/')[2]} {request.name}"
+        return lambda error: self.told.put_nowait(f"{call}: {error}")
 
     def backend(self, user: str) -> PersonBackend:
         own = Backend(f"unix://{self._socket}")
@@ -102,11 +106,17 @@ async def test_a_role_counts_on_the_machine_that_answers(machine: Machine) -> No
             await refused
         assert caught.value.code() == grpc.StatusCode.PERMISSION_DENIED
     await admin.containers.StartContainer(StartContainerRequest(id="web"))
-    assert machine.told == [
+    assert [await machine.told.get() for _ in range(3)] == [
         "val StartContainer web: user val is viewer: StartContainer needs the role admin",
         "val ExecIn : user val is viewer: ExecIn needs the role admin",
         "ann StartContainer web: ",
     ]
+
+
+async def test_the_audit_log_gets_the_failure_of_a_call_that_was_allowed(machine: Machine) -> None:
+    with pytest.raises(grpc.aio.AioRpcError, match="no such container"):
+        await machine.backend("ann").containers.StartContainer(StartContainerRequest(id="gone"))
+    assert await machine.told.get() == "ann StartContainer gone: no such container"
 
 
 async def test_what_is_open_ends_when_the_user_is_removed(machine: Machine) -> None:
