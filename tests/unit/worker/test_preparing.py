@@ -14,10 +14,10 @@ from flota.v1.types_pb2 import FileTarget, HealthConfig, Mount, Platform
 from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, PlacedFile
 from flota.worker.tasks.health import Check
-from flota.worker.tasks.preparing import decide
+from flota.worker.tasks.preparing import decide, prepare
 from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.template import NodeFacts, as_it_runs, expanded, render_payload
-from tests.unit.worker.node import task
+from tests.unit.worker.node import FakeImage, Node, task
 
 NODE = NodeFacts("n1", "host-one", Platform(os="linux", architecture="x86_64"), {"zone": "east"})
 
@@ -179,3 +179,19 @@ def test_people_see_a_task_as_it_runs() -> None:
     assert as_it_runs(one, NODE).spec.container.env[-1] == "A=3"
     one.spec.container.env.append("B={{.Nothing.There}}")
     assert as_it_runs(one, NODE) == one, "nothing runs"
+
+
+async def test_a_login_goes_only_to_the_registry_of_the_tasks_own_image() -> None:
+    node, one, logins = Node(), task(), {}
+
+    async def provide(reference, credentials):
+        logins[reference] = await credentials()
+        return FakeImage("sha256:1", node.image)
+
+    node.provide = provide
+    container = one.spec.container
+    container.image, container.registry_auth = "example.com/app", "login"
+    for index, source in enumerate(("example.com/tools", "other.example.com/tools")):
+        container.mounts.add(type=Mount.TYPE_IMAGE, source=source, target=f"/{index}")
+    await prepare(one, node.parts())
+    assert logins == {"example.com/app": "login", "example.com/tools": "login", "other.example.com/tools": ""}
