@@ -4,7 +4,7 @@ Each field of a message below ROOTS is in exactly one class:
 * the option `(hold)` in its .proto file: any value gives a hold on the node, so it is for admins only;
 * OPERATING: says how many tasks run and when. Operators may change it even where an admin gave a hold on the node;
 * ORDINARY: stays inside the service's containers;
-* CHECKED: depends on the value. The rule is in holds.py (the node), service_rights.py (other stacks) or operations/.
+* CHECKED: depends on the value. The rule is in holds.py (the node), *_rights.py (other stacks) or operations/.
 """
 
 from collections.abc import Iterator, Mapping
@@ -72,11 +72,10 @@ ORDINARY = _names(
         "EndpointSpec": "mode",
         "PortConfig": "name target_port publish_mode proxy_protocol host_address last_published_port interface",
         "HttpRoute": """
-            port protocol strip_path plain users sticky_cookie request_headers response_headers allowed max_body_bytes
-            max_requests access_log timeout router auth auth_headers sign_in auth_only redirect rewrite burst compress
+            port strip_path plain users sticky_cookie request_headers response_headers allowed max_body_bytes
+            max_requests access_log timeout auth_headers sign_in auth_only redirect rewrite burst compress
         """,
-        "Router": "name conditions priority entry_points tls tls_options middlewares closed",
-        "RouteCondition": "kind name value negated",
+        "Router": "name tls_options middlewares closed",
         "NetworkSpec": "annotations ipv6_enabled internal attachable ipam",
         "IpamConfig": "subnet range gateway reserved",
         "SecretSpec": "annotations data template_driver",
@@ -97,7 +96,9 @@ CHECKED = _names(
         "NetworkAttachmentConfig": "target aliases",
         "EndpointSpec": "ports",
         "PortConfig": "protocol published_port",
-        "HttpRoute": "host path users_secret error_page resolution",
+        "HttpRoute": "host path protocol router auth users_secret error_page resolution",
+        "Router": "conditions priority entry_points tls",
+        "RouteCondition": "kind name value negated",
         "NetworkSpec": "driver ingress",
         "CreateVolumeRequest": "name driver labels",
     }
@@ -163,6 +164,8 @@ def _values(message: Message, prefix: str) -> Iterator[tuple[str, object]]:
             yield from _values(value, f"{prefix}{field.name}.")
         else:
             for index, part in enumerate(value):
+                # An empty element has a meaning: an empty route takes the requests of all hosts.
+                yield f"{prefix}{field.name}[{index}]", True
                 yield from _values(part, f"{prefix}{field.name}[{index}].")
 
 

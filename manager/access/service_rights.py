@@ -6,7 +6,7 @@ hold is the admin's. Objects of other stacks that a service has already may stay
 
 from collections.abc import Iterator
 
-from flota.manager.access import traffic_rights, volume_rights
+from flota.manager.access import route_rights, traffic_rights, volume_rights
 from flota.manager.access.fields import first_difference
 from flota.manager.access.holds import holds
 from flota.manager.access.permissions import (
@@ -31,14 +31,14 @@ def check_service_change(tx: Transaction, caller: Caller, spec: ServiceSpec, bef
         return
     check_annotations_change(tx, caller, "service", spec.annotations, before.annotations if before else None)
     difference = first_difference(spec, before) if before is not None else ""
-    if before is not None and not difference:
-        return
-    _check_holds(tx, caller, spec, before, difference)
+    if before is None or difference:
+        _check_holds(tx, caller, spec, before, difference)
     traffic_rights.check_ports(tx, caller, spec, before)
     if caller.stacks:
         _check_references(tx, caller, spec, before)
         volume_rights.check_mounts(tx, caller, spec, before)
-        traffic_rights.check_routes(tx, caller, spec, before)
+        route_rights.check_routes(tx, caller, spec, before)
+        route_rights.check_guards(tx, caller, spec, before)
         traffic_rights.check_aliases(tx, caller, spec, before)
 
 

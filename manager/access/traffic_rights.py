@@ -1,27 +1,24 @@
-"""Who may take which requests: published ports, hosts of routes, and names on shared networks.
+"""Who may take which requests: published ports, and names on shared networks.
 
 Only what a change adds is checked. What the service has already was given by somebody who had the right.
 """
 
+import re
 from collections.abc import Iterable
 
 from flota.manager.access.permissions import (
     is_admin,
     may_change,
-    may_use,
     needs_role,
     not_own,
-    sharing_advice,
     stack_of,
 )
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.words import word
-from flota.v1.front_door import place_of
-from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import PortConfig
+from flota.v1.types_pb2 import Annotations, PortConfig
 
 _TCP, _UDP = PortConfig.PROTOCOL_TCP, PortConfig.PROTOCOL_UDP
 _Port = tuple[int, int]
@@ -35,6 +32,8 @@ NODE_PORTS: dict[_Port, str] = {
     **dict.fromkeys(((_UDP, 51820), (_UDP, 51821)), "encrypted networks"),
 }
 _FRONT_DOOR_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
+# What the DNS names of tasks add to the name of their service: tasks.web, web.3, web.3.ID.
+_TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")
 
 
 def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Port, str]:
@@ -88,55 +87,25 @@ def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Serv
                 raise not_own(caller, f"the service {annotations.name} with port {_shown(port)}", stack_of(annotations))
 
 
-def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """For a stack's operator: no new route on a host that others serve, unless below a route of the own stacks.
-
-    Raises PermissionDenied.
-    """
-    kept = {place_of(route) for route in before.routes} if before is not None else set()
-    new = [route for route in spec.routes if place_of(route) not in kept and not route.auth_only]
-    if not new:
-        return
-    routes = [(route, service.spec.annotations) for service in tx.services for route in service.spec.routes]
-    own = [route for route, annotations in routes if may_change(caller, stack_of(annotations))]
-    others = [(route, annotations) for route, annotations in routes if not may_use(caller, annotations)]
-    for route in new:
-        if _longest_match(route, own) > _longest_match(route, (other for other, _ in others)):
-            continue
-        for other, annotations in others:
-            if _takes_from(route.host, other.host):
-                what = f"the route {place_of(other)} (service {annotations.name}), which {place_of(route)} overlaps,"
-                raise not_own(caller, what, stack_of(annotations), sharing_advice(caller))
-
-
-def _longest_match(route: HttpRoute, routes: Iterable[HttpRoute]) -> int:
-    """The length of the longest path on the same host that contains the route's; -1 when there is none."""
-    above = (one for one in routes if one.host == route.host and f"{route.path}/".startswith(f"{one.path}/"))
-    return max((len(one.path) for one in above), default=-1)
-
-
-def _takes_from(host: str, other: str) -> bool:
-    """Whether a route for `host` can get requests for `other`. A route without a host owns no name."""
-    if not host or not other:
-        return not host
-    return host == other or _covers(host, other) or _covers(other, host)
-
-
-def _covers(wildcard: str, host: str) -> bool:
-    return wildcard.startswith("*.") and host.endswith(wildcard[1:])
-
-
 def check_aliases(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """For a stack's operator: no alias is the name of somebody else's service on that network.
+    """For a stack's operator: no name on a network is the DNS name of somebody else's service there.
 
-    Raises PermissionDenied.
+    Short aliases such as `web` are nobody's: each stack gives them. Raises PermissionDenied.
     """
-    kept = {(one.target, alias) for one in before.task.networks for alias in one.aliases} if before else set()
-    for attachment in spec.task.networks:
-        new = [alias for alias in attachment.aliases if (attachment.target, alias) not in kept]
-        neighbours = tx.services.by("network", attachment.target) if new else []
-        named = {other.spec.annotations.name.lower(): other.spec.annotations for other in neighbours}
-        for alias in new:
-            other = named.get(alias.lower())
-            if other is not None and not may_change(caller, stack_of(other)):
-                raise not_own(caller, f"the service {other.name}, whose name is given as an alias,", stack_of(other))
+    new = _names_on_networks(spec) - _names_on_networks(before or ServiceSpec())
+    for network in sorted({network for network, _ in new}):
+        neighbours = (other.spec.annotations for other in tx.services.by("network", network))
+        named = {name: one for one in neighbours if not may_change(caller, stack_of(one)) for name in _dns_names(one)}
+        for name in sorted(name for on, name in new if on == network):
+            if (other := named.get(name) or named.get(_TASK_NAMES.sub("", name))) is not None:
+                raise not_own(caller, f"the service {other.name}, which DNS knows as {name},", stack_of(other))
+
+
+def _names_on_networks(spec: ServiceSpec) -> set[tuple[str, str]]:
+    return {(one.target, name.lower()) for one in spec.task.networks for name in (spec.annotations.name, *one.aliases)}
+
+
+def _dns_names(annotations: Annotations) -> list[str]:
+    """shop_web and web.shop (overlay/dns/names.py)."""
+    name, stack = annotations.name.lower(), stack_of(annotations).lower()
+    return [name, f"{name.removeprefix(f'{stack}_')}.{stack}"] if stack else [name]

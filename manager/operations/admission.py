@@ -1,8 +1,4 @@
-"""Refuses a service's spec that is valid by itself, but not in this cluster as it is.
-
-Published ports: only the present state is checked. When two services ask for one port at the same time, the allocator
-decides: the second one's tasks then wait, and say why.
-"""
+"""Refuses a service's spec that is valid by itself, but not in this cluster as it is."""
 
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists

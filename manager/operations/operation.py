@@ -1,7 +1,8 @@
 """Runs changes for one caller: transactions, dry runs, the registry lookups between attempts, and audit records."""
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import TypeVar
@@ -13,7 +14,7 @@ from flota.manager.operations.claims import Claim, Claims
 from flota.manager.operations.pins import Registry, pin_all, resolve
 from flota.manager.operations.registries import check_allowed
 from flota.manager.operations.rules import check_image
-from flota.manager.operations.signatures import Proofs, Unproven, prove
+from flota.manager.operations.signatures import Proofs, Unproven, Wanted, prove
 from flota.manager.store import Conflict, NameTaken, Store, Transaction, TransactionTooLarge
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FlotaError, InvalidArgument, OutOfSequence, TurnedAway, Unsupported
@@ -23,6 +24,10 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Version
 
 R = TypeVar("R")
+
+
+class _NeedsLock(Exception):
+    """Makes `Operation.commit` run its change again with the lock held."""
 
 
 @dataclass
@@ -37,6 +42,8 @@ class Operations:
     # HOST:PORT of each manager: Raft knows them, the store does not.
     manager_addresses: Callable[[], Sequence[str]] = tuple
     claims: Claims = field(default_factory=Claims)
+    # See `Operation.serialize`. Only the leader writes, so a lock in memory is enough.
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @contextmanager
     def begin(self, caller: Caller) -> Iterator["Operation"]:
@@ -61,6 +68,9 @@ class Operation:
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
         self.manager_addresses = shared.manager_addresses
         self.proofs: Proofs = {}
+        # Images whose optional proof failed → whether they are certainly unsigned.
+        self.unproven: dict[Wanted, bool] = {}
+        self._commits_unlocked = False
         # What the current attempt has done, or is doing.
         self._actions: list[Action] = []
 
@@ -78,6 +88,14 @@ class Operation:
     def caller_in(self, tx: Transaction) -> Caller:
         """The caller with the rights that `tx` sees. Raises PermissionDenied for a removed user."""
         return current_rights(tx, self._caller)
+
+    def serialize(self) -> None:
+        """Call this before judging whether a host, port or volume is free: no index of the store keeps them unique.
+
+        Changes that call it are committed one at a time, so each sees the ones before it.
+        """
+        if self._commits_unlocked:
+            raise _NeedsLock
 
     def record(self, call: str, subject: str) -> None:
         """Name the action that begins, for the audit log."""
@@ -119,7 +137,7 @@ class Operation:
             return result
 
         try:
-            result = await self._with_signatures(lambda: commit(self._store, audited))
+            result = await self._with_signatures(lambda: self._commit_once(audited))
         except FlotaError as error:
             if audit is not None and self._actions and not isinstance(error, TurnedAway):
                 audit.failed(self._caller, self._actions[-1], str(error))
@@ -127,6 +145,16 @@ class Operation:
         if audit is not None and written:
             audit.committed(self._actions)
         return result
+
+    async def _commit_once(self, change: Callable[[Transaction], R]) -> R:
+        self._commits_unlocked = True
+        try:
+            with suppress(_NeedsLock):
+                return await commit(self._store, change)
+        finally:
+            self._commits_unlocked = False
+        async with self._shared.lock:
+            return await commit(self._store, change)
 
     async def trial(self) -> Transaction:
         """A transaction on the newest state that is never committed."""
@@ -147,9 +175,14 @@ class Operation:
             try:
                 return await attempt()
             except Unproven as needed:
-                if self._shared.registry is None:
-                    raise
-                await prove(needed, self._shared.registry.signatures, self.proofs)
+                try:
+                    if self._shared.registry is None:
+                        raise
+                    await prove(needed, self._shared.registry.signatures, self.proofs)
+                except FlotaError as error:
+                    if not needed.optional:
+                        raise
+                    self.unproven[needed.wanted] = isinstance(error, InvalidArgument)
 
 
 async def commit(store: Store, change: Callable[[Transaction], R]) -> R:

@@ -12,8 +12,8 @@ _SHOWN = 5
 
 def check_registry_allowed(tx: Transaction, spec: ServiceSpec, before: ServiceSpec | None = None) -> None:
     """Raises InvalidArgument. Images that a service had `before` may stay, so that it can be scaled and mended."""
-    known = _images(before) if before is not None else ()
-    for image in _images(spec):
+    known = images_of(before) if before is not None else ()
+    for image in images_of(spec):
         if image not in known:
             check_allowed(tx, image)
 
@@ -31,7 +31,7 @@ def is_allowed(tx: Transaction, image: str) -> bool:
     return cluster is None or not cluster.spec.allowed_registries or comes_from(image, cluster.spec.allowed_registries)
 
 
-def _images(spec: ServiceSpec) -> list[str]:
+def images_of(spec: ServiceSpec) -> list[str]:
     """What it runs, and what is mounted."""
     container = spec.task.container
     return [container.image, *(mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)]

@@ -1,5 +1,7 @@
 """Create, update, roll back and remove services, inside a transaction. No function changes the spec it is given."""
 
+from collections.abc import Hashable
+
 from flota.manager.access.fields import first_difference
 from flota.manager.access.permissions import adopt, check_stack, stack_of
 from flota.manager.access.service_rights import check_service_change, may_change_service
@@ -14,6 +16,7 @@ from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.references import resolve
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.revisions import go_to, is_scaling, record, revision_of
+from flota.manager.operations.rollbacks import has_unsigned_target
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
@@ -23,12 +26,13 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
 from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
+from flota.specs.rules.routes import route_key
 from flota.specs.service_tasks import is_outdated
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_wanted
-from flota.v1.types_pb2 import UpdateStatus, Version
+from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
 _JOBS = ("replicated_job", "global_job")
 # A service's present spec is not on all its tasks yet, or failed on the way there.
@@ -149,6 +153,9 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     if not _keeps_rollback_target(tx, op, changed.spec, stored):
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
+    if has_unsigned_target(tx, op, changed):
+        changed.ClearField("previous_spec")
+        changed.ClearField("previous_spec_version")
     changed.spec_version.index = op.next_version()
     if mode_of(changed.spec) in _JOBS and changed.spec.task != stored.spec.task:
         _begin_run(changed, op.now())
@@ -242,6 +249,8 @@ def _complete(tx: Transaction, op: Operation, spec: ServiceSpec, before: Service
 def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
     """Every check on a resolved spec, however it came about. Images that need a signature are pinned."""
     spec, before = service.spec, stored.spec if stored is not None else None
+    if _shared_names(spec) - _shared_names(before or ServiceSpec()):
+        op.serialize()
     check_service_change(tx, op.caller_in(tx), spec, before)
     check_cluster_stays_reachable(tx, op.caller_in(tx), spec, before, op.manager_addresses())
     check_registry_allowed(tx, spec, before)
@@ -250,6 +259,16 @@ def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | N
     check_known_to_all(tx, spec)
     check_ports_free(tx, service.id, spec)
     check_routes_free(tx, service.id, spec)
+
+
+def _shared_names(spec: ServiceSpec) -> set[Hashable]:
+    """What a spec takes that another service could take at the same time: routes, ports and named volumes."""
+    mounts = spec.task.container.mounts
+    return {
+        *map(route_key, spec.routes),
+        *((port.protocol, port.published_port) for port in spec.endpoint.ports if port.published_port),
+        *(mount.source for mount in mounts if mount.type == Mount.TYPE_VOLUME and mount.source),
+    }
 
 
 def _begin_run(service: Service, now: float) -> None:

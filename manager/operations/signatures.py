@@ -15,6 +15,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
+from flota.manager.operations.registries import images_of
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.specs.rules.images import comes_from, same_registry
@@ -40,12 +41,13 @@ Proofs = dict[Wanted, str]
 
 
 class Unproven(FailedPrecondition):
-    """An image needs a signature that was not looked for yet."""
+    """An image needs a signature that was not looked for yet. `optional`: the change goes on without one."""
 
-    def __init__(self, wanted: Wanted, registry_auth: str) -> None:
+    def __init__(self, wanted: Wanted, registry_auth: str, optional: bool = False) -> None:
         super().__init__(f"image {wanted.image} needs a signature")
         self.wanted = wanted
         self.registry_auth = registry_auth
+        self.optional = optional
 
 
 def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: ServiceSpec | None = None) -> None:
@@ -72,6 +74,13 @@ def check_signed(tx: Transaction, spec: ServiceSpec, proofs: Proofs, before: Ser
     for mount in container.mounts:
         if mount.type == Mount.TYPE_IMAGE and mount.source not in mounted:
             mount.source = signed(mount.source)
+
+
+def needing_signatures(tx: Transaction, spec: ServiceSpec, before: ServiceSpec) -> list[Wanted]:
+    """The images of `spec` that need a signature, except those that the service had `before`."""
+    required = [one for cluster in tx.clusters for one in cluster.spec.required_signatures]
+    new = (image for image in images_of(spec) if image not in images_of(before))
+    return [Wanted(image, keys) for image in new if (keys := _keys_for(image, required))]
 
 
 def _keys_for(image: str, required: Iterable[RequiredSignature]) -> tuple[bytes, ...]:

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from flota.manager.allocator.loop import Allocator
 from flota.manager.clock import Clock
+from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.equipment import Equipment
 from flota.manager.orchestrator.loop import Orchestrator
@@ -37,7 +38,9 @@ def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
     allocator, scheduler = Allocator(store, clock), Scheduler(store, clock, rng)
     return [
         allocator,
-        Orchestrator(store, clock, rng, Equipment(allocator, scheduler)),
+        Orchestrator(
+            store, clock, rng, Equipment(allocator, scheduler), lambda one: rollback_refusal(store.trial(), one)
+        ),
         scheduler,
         ConstraintEnforcer(store, clock),
         Orphans(store, clock),

@@ -5,7 +5,7 @@ over after a failover, and being told twice are all the same. It also lets go of
 """
 
 import heapq
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
 
@@ -132,8 +132,16 @@ class Orchestrator(WatchLoop):
     name = "orchestrator"
     kinds = ("service", "task", "node", "cluster")
 
-    def __init__(self, store: Store, clock: Clock, rng: Random, equipment: Equipment | None = None) -> None:
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock,
+        rng: Random,
+        equipment: Equipment | None = None,
+        rollback_refusal: Callable[[Service], str] = lambda _: "",
+    ) -> None:
         super().__init__(store, clock)
+        self._rollback_refusal = rollback_refusal
         self._rng = rng
         self._equipment = equipment
         # Services whose last decision was refused: the next one goes without equipment, which may have been why.
@@ -172,6 +180,7 @@ class Orchestrator(WatchLoop):
         """Decide some of the dirty services and commit."""
         world = World(self._store, self._clock.now(), self._rng, self._leads_since)
         world.found_by = self._leads_since + LEADER_FOUND_WITHIN
+        world.rollback_refusal = self._rollback_refusal
         groups: list[Group] = []
         looked_at = 0
         for service_id in list(self._dirty)[:_SERVICES_AT_ONCE]:

@@ -6,7 +6,7 @@ be is decided in `replicated`, `global_services` and `jobs`, and replacing outda
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
 
@@ -60,6 +60,8 @@ class World:
     found_by: float = 0.0
     # Slots of the service at hand that wait for returned.py: a task was set aside, and its node is back or may be.
     undecided: frozenset[Key] = frozenset()
+    # Why a service cannot go back to its previous spec; "" = it can.
+    rollback_refusal: Callable[[Service], str] = lambda _: ""
 
     @property
     def cluster(self) -> Cluster | None:

@@ -240,6 +240,8 @@ class _Step:
     def _fail(self, failure: str, task_id: str = "", because: str = "") -> Service:
         because = because or f"at its deadline: {failure}"
         roll_back = self.plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK
+        if roll_back and (refusal := self.world.rollback_refusal(self.service)):
+            roll_back, because = False, f"{because}; it cannot be rolled back: {refusal}"
         return update_status.failed(self.service, because, failure, task_id, self.world.now, roll_back=roll_back)
 
 

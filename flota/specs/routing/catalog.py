@@ -18,6 +18,7 @@ from flota.specs.syntax.traefik import Sections, is_enabled, sections, traefik_l
 from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS, USUAL_PORT
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig
 
 T = TypeVar("T")
@@ -105,8 +106,7 @@ class Catalog:
     def set_reachable(self, service: Service) -> bool:
         """Take over whether a service can be asked, which only matters to routes with `auth`."""
         spec = service.spec
-        is_attached = spec.routes or any(not port.publish_mode for port in spec.endpoint.ports)
-        if not is_attached or spec.HasField("sleep_after"):
+        if not can_be_asked(spec):
             return _put(self._reachable, service.id, None)
         aliases = frozenset(alias.lower() for network in spec.task.networks for alias in network.aliases)
         whole = (route for route in spec.routes if route.host and not route.path)
@@ -187,6 +187,12 @@ class Catalog:
         port, protocol = found[0].hosts.get(host, usual)
         auth.service_id, auth.port = found[0].source.id, port or USUAL_PORT
         auth.protocol = protocol or HttpRoute.PROTOCOL_HTTP
+
+
+def can_be_asked(spec: ServiceSpec) -> bool:
+    """Whether the front door reaches the service for forward auth: it is on the ingress network, and never sleeps."""
+    is_attached = bool(spec.routes) or any(not port.publish_mode for port in spec.endpoint.ports)
+    return is_attached and not spec.HasField("sleep_after")
 
 
 def _put(table: dict[str, T], key: str, value: T | None) -> bool:

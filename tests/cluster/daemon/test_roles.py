@@ -57,6 +57,7 @@ TABLE = f"""
     shop     | needs the role operator | service restart -d shop_agent
     shop     | needs the role operator | service stop -d shop_agent
     shop     | needs the role operator | service scale -d shop_agent=1
+    operator | bank_site is of the stack bank | {NEW} --route a.example.com,auth=http://bank_site busybox
     operator | bank_key is of the stack bank | {NEW} --secret bank_key busybox
     operator | bank_conf is of the stack bank | {NEW} --config bank_conf busybox
     operator | bank_net is of the stack bank | {NEW} --network bank_net busybox
@@ -78,6 +79,7 @@ TABLE = f"""
     admin    | the front door's secret dns | {NEW} --secret dns busybox
     admin    | images between nodes | {NEW} -p 7953:80 busybox
     admin    | has a bind mount, so a change of task.container.image | {SET} --image busybox:other shop_agent
+    admin    | has a bind mount, so a change of routes | {SET} --route-add * shop_agent
     admin    | a privileged container | service rollback -d shop_former
     admin    | flota.front-door=dns | secret create --label flota.front-door=dns dns2 $FILE
     admin    | flota.front-door=dns | secret rm dns2

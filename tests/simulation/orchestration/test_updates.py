@@ -1,5 +1,7 @@
 """Stories of updates and rollbacks on virtual time: order, failures, what supersedes what."""
 
+import copy
+
 import pytest
 
 from flota.v1.specs_pb2 import ServiceSpec
@@ -103,6 +105,25 @@ def test_a_failing_update_rolls_back() -> None:
             )
             assert [t.spec.container.image for t in world.up(web_id)] == ["app:1"] * 4
             assert not world.store.services.get(web_id).HasField("previous_spec")
+
+    run(story())
+
+
+def test_a_failed_update_pauses_instead_of_rolling_back_to_a_registry_that_is_not_allowed() -> None:
+    def allow(tx) -> None:
+        cluster = copy.deepcopy(next(iter(tx.clusters)))
+        cluster.spec.allowed_registries.append("example.com")
+        tx.update(cluster)
+
+    async def story() -> None:
+        async with World(17).alive(3) as world:
+            world.crashing = lambda task: 1.0 if task.spec.container.image == "example.com/bad" else None
+            web_id = await world.create(failing_update(UpdateConfig.FAILURE_ACTION_ROLLBACK))
+            await world.until(lambda: len(world.up(web_id)) == 4)
+            await world.store.update(allow)
+            await world.update(web_id, lambda spec: setattr(spec.task.container, "image", "example.com/bad"))
+            await world.until(lambda: world.store.services.get(web_id).update_status.state == UpdateStatus.STATE_PAUSED)
+            assert "cannot be rolled back: invalid image" in world.store.services.get(web_id).update_status.message
 
     run(story())
 

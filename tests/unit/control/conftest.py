@@ -3,6 +3,7 @@
 import pytest
 
 from tests.unit.control.cluster import Cluster
+from tests.unit.control.users import Swarm, with_users
 
 
 @pytest.fixture
@@ -11,3 +12,9 @@ async def cluster() -> Cluster:
     made = Cluster()
     await made.begin()
     return made
+
+
+@pytest.fixture
+async def swarm(cluster: Cluster) -> Swarm:
+    """The cluster with a viewer, the operator ann, and ben and cy, who are limited to stacks."""
+    return await with_users(cluster)

@@ -7,79 +7,21 @@ import pytest
 from google.protobuf import text_format
 
 from flota.manager.access import audit
-from flota.manager.access.audit import Audit
 from flota.manager.access.owners import caller_of
 from flota.manager.access.users import Users
-from flota.manager.operations import Operations, files, networks, services
+from flota.manager.operations import files, networks, services
 from flota.rpc.auth.callers import LOCAL, set_caller
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.ownership import FINGERPRINT, HOOK, HOOK_SERVICE, HOOK_USER, SHARED, STACK
 from flota.v1.audit_pb2 import ListAuditRequest
 from flota.v1.control_pb2 import ListFilters, ListSecretsRequest
 from flota.v1.local_pb2 import ResolveImageResponse
-from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
 from flota.v1.stack_records import RECORD
-from flota.v1.types_pb2 import Annotations, Platform, UpdateStatus
-from flota.v1.users_pb2 import CreateUserRequest, Owner, RemoveUserRequest, User, UserRole
+from flota.v1.types_pb2 import Platform, UpdateStatus
+from flota.v1.users_pb2 import CreateUserRequest, Owner, RemoveUserRequest, UserRole
 from tests.unit.control.cluster import HeldProposer
-
-OPERATOR = UserRole.USER_ROLE_OPERATOR
-USERS = {"viewer": (UserRole.USER_ROLE_VIEWER, []), "ann": (OPERATOR, []), "ben": (OPERATOR, ["shop"])}
-USERS["cy"] = (OPERATOR, ["shop", "blog"])
-BIND = 'task { container { mounts { type: TYPE_BIND source: "/srv" target: "/srv" } } }'
-
-
-def copy(message):
-    return type(message).FromString(message.SerializeToString())
-
-
-def named(name, stack="", **labels):
-    return Annotations(name=name, labels=labels | ({STACK: stack} if stack else {}))
-
-
-def spec(name, text="", stack=""):
-    made = ServiceSpec(annotations=named(name, stack))
-    made.task.container.image = "example.com/app:1"
-    return text_format.Merge(text, made)
-
-
-def volume(source, more=""):
-    return f"task {{ container {{ mounts {{ type: TYPE_VOLUME source: '{source}' target: '/v' {more} }} }} }}"
-
-
-def log(driver, option, value):
-    more = "options { key: 'loki-url' value: 'http://loki/' }" if driver == "loki" and option != "loki-url" else ""
-    return f"task {{ log_driver {{ name: '{driver}' options {{ key: '{option}' value: '{value}' }} {more} }} }}"
-
-
-class Swarm:
-    def __init__(self, cluster):
-        self.cluster, self.store = cluster, cluster.store
-        self.audit = Audit(cluster.store, cluster.clock)
-        self.operations = Operations(cluster.store, cluster.clock, cluster.random, audit=self.audit)
-
-    async def do(self, user, function, *arguments):
-        with self.operations.begin(caller_of(Owner(user=user, serial="1"), "10.0.0.9")) as op:
-            return await op.commit(lambda tx: function(tx, op, *arguments))
-
-    async def create(self, user, name, text="", stack=""):
-        return await self.do(user, services.create_service, spec(name, text, stack))
-
-    async def update(self, user, name, text):
-        changed = text_format.Merge(text, copy(self.cluster.service(name).spec))
-        return await self.do(user, services.update_service, name, changed)
-
-    async def secret(self, user, annotations):
-        return await self.do(user, files.create_file, files.SECRET, SecretSpec(annotations=annotations, data=b"A=b"))
-
-
-@pytest.fixture
-async def swarm(cluster):
-    changed = copy(cluster.store.cluster)
-    for name, (role, stacks) in USERS.items():
-        changed.users[name].CopyFrom(User(name=name, role=role, serial="1", stacks=stacks))
-    await cluster.put(changed)
-    return Swarm(cluster)
+from tests.unit.control.users import BIND, copy, log, named, spec, volume
 
 
 @pytest.mark.parametrize(

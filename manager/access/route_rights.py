@@ -1,0 +1,125 @@
+"""What a stack's operator may do at the front door: which requests a route takes, and what its guards use.
+
+Only what a change adds is checked. What the service has already was given by somebody who had the right.
+"""
+
+from collections.abc import Iterator
+from urllib.parse import urlsplit
+
+from flota.manager.access.permissions import may_change, may_use, not_own, sharing_advice, stack_of
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
+from flota.specs.routing.catalog import can_be_asked
+from flota.specs.rules.routes import route_key
+from flota.specs.syntax.traefik import sections, traefik_labels
+from flota.v1.front_door import BY_SERVER_NAME, place_of
+from flota.v1.route_order import normal_path, rank
+from flota.v1.routes_pb2 import HttpRoute, RouteCondition
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import Annotations
+
+
+def check_routes(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """No new route on a host that others serve, unless within a route of the own stacks. Raises PermissionDenied."""
+    kept = set(map(route_key, before.routes)) if before is not None else set()
+    new = [route for route in spec.routes if route_key(route) not in kept and not route.auth_only]
+    if not new:
+        return
+    routes = [(one, service.spec.annotations) for service in tx.services for one in service.spec.routes]
+    routes = [(route, annotations) for route, annotations in routes if not route.auth_only]
+    own = [route for route, annotations in routes if may_change(caller, stack_of(annotations))]
+    others = [(route, annotations) for route, annotations in routes if not may_use(caller, annotations)]
+    for route in new:
+        granted = max((rank(one) for one in own if _contains(one, route)), default=None)
+        for other, annotations in others:
+            if _shares_host(route.host, other.host) and (granted is None or _displaces(route, granted, other)):
+                what = f"the route {place_of(other)} (service {annotations.name}), which {place_of(route)} overlaps,"
+                raise not_own(caller, what, stack_of(annotations), sharing_advice(caller))
+
+
+def _prefix(route: HttpRoute) -> str:
+    """What each path of the route begins with, once a slash is appended: PathPrefix(`/a`) also takes /ab."""
+    path = normal_path(route.path)
+    is_open_ended = any(
+        one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value == route.path
+        for one in route.router.conditions
+    )
+    return path if is_open_ended else f"{path}/"
+
+
+def _contains(outer: HttpRoute, route: HttpRoute) -> bool:
+    return outer.host == route.host and _prefix(route).startswith(_prefix(outer))
+
+
+def _displaces(route: HttpRoute, granted: int, other: HttpRoute) -> bool:
+    """Whether `route`, which lies within an own route of the rank `granted`, gets requests that are `other`'s."""
+    ours, theirs = _prefix(route), _prefix(other)
+    if rank(other) < granted or not (ours.startswith(theirs) or theirs.startswith(ours)):
+        return False
+    if route.protocol in BY_SERVER_NAME and other.protocol not in BY_SERVER_NAME:
+        # The server name decides first, unless a web route has exactly that host.
+        return not other.host or other.host.startswith("*")
+    if route.HasField("router") and other.HasField("router") and route.protocol not in BY_SERVER_NAME:
+        return route.router.priority >= other.router.priority
+    return rank(route) >= rank(other)
+
+
+def _shares_host(host: str, other: str) -> bool:
+    """Whether a route for `host` can get requests for `other`. A route without a host owns no name."""
+    if not host or not other:
+        return not host
+    return host == other or _covers(host, other) or _covers(other, host)
+
+
+def _covers(wildcard: str, host: str) -> bool:
+    return wildcard.startswith("*.") and host.endswith(wildcard[1:])
+
+
+def check_guards(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """Forward auth and lists of users name only what is the caller's, shared or offered. Raises PermissionDenied.
+
+    The front door asks a service past that service's own guards, and shows its refusals to the visitor.
+    """
+    kept = set(_guards(before)) if before is not None else set()
+    stack = stack_of(spec.annotations)
+    for word, name in sorted(set(_guards(spec)) - kept):
+        for annotations in _asked(tx, spec, name) if word == "service" else _user_list(tx, stack, name):
+            if not may_use(caller, annotations):
+                advice = sharing_advice(caller) if word == "secret" else " (an admin can give it the route @auth)"
+                raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), advice)
+
+
+def _guards(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Hosts that are asked and files of users, in routes and in the middlewares of labels."""
+    urls = [route.auth for route in spec.routes]
+    for options in sections(traefik_labels(spec), "http", "middlewares").values():
+        urls.append(options.get("forwardauth.address", ""))
+        if file := options.get("basicauth.usersfile"):
+            yield "secret", file.rpartition("/")[2]
+    for url in filter(None, urls):
+        try:
+            yield "service", (urlsplit(url).hostname or "").removeprefix("tasks.")
+        except ValueError:
+            # The front door closes a route with such a middleware.
+            continue
+
+
+def _user_list(tx: Transaction, stack: str, name: str) -> list[Annotations]:
+    secret = tx.secrets.by_name(f"{stack}_{name}") or tx.secrets.by_name(name)
+    return [secret.spec.annotations] if secret is not None else []
+
+
+def _asked(tx: Transaction, spec: ServiceSpec, host: str) -> list[Annotations]:
+    """Services that `host` may stand for (Catalog.locate) and that nobody has offered for forward auth."""
+    specs = [spec, *(one.spec for one in tx.services if one.spec.annotations.name != spec.annotations.name)]
+    reachable, stack = list(filter(can_be_asked, specs)), stack_of(spec.annotations)
+    found = (
+        [one for one in reachable if stack_of(one.annotations) == stack and host in _aliases(one)]
+        or [one for one in reachable if one.annotations.name.lower() == host]
+        or [one for one in reachable if host in _aliases(one) or any(host == route.host for route in one.routes)]
+    )
+    return [one.annotations for one in found if not any(route.auth_only for route in one.routes)]
+
+
+def _aliases(spec: ServiceSpec) -> set[str]:
+    return {alias.lower() for network in spec.task.networks for alias in network.aliases}

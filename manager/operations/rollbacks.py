@@ -1,0 +1,68 @@
+"""Checks for the rollback that a failed update makes by itself: the cluster may have changed since its target ran.
+
+The user's rights to the target are judged when the update begins (services.py), and so are its signatures, because
+that needs a registry. Everything else is checked when the update fails.
+"""
+
+import copy
+
+from flota.manager.operations.admission import check_ports_free
+from flota.manager.operations.operation import Operation
+from flota.manager.operations.registries import check_registry_allowed
+from flota.manager.operations.routes import check_routes_free
+from flota.manager.operations.signatures import Unproven, needing_signatures
+from flota.manager.store import Transaction
+from flota.rpc.errors import FlotaError
+from flota.specs.rules.images import same_registry
+from flota.v1.network_options import PREDEFINED
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import UpdateConfig
+
+
+def rollback_refusal(tx: Transaction, service: Service) -> str:
+    """Why the service cannot go back to its previous spec; empty if it can."""
+    if not service.HasField("previous_spec"):
+        return "it has no previous spec that this swarm allows"
+    target = copy.deepcopy(service.previous_spec)
+    if gone := _removed_reference(tx, target):
+        return f"{gone} was removed"
+    for wanted in needing_signatures(tx, target, service.spec):
+        if "@" not in wanted.image:
+            return f"image {wanted.image} needs a signature, and is not pinned to a digest"
+    try:
+        check_registry_allowed(tx, target, service.spec)
+        check_ports_free(tx, service.id, target)
+        check_routes_free(tx, service.id, target)
+    except FlotaError as error:
+        return str(error)
+    return ""
+
+
+def _removed_reference(tx: Transaction, spec: ServiceSpec) -> str:
+    container = spec.task.container
+    networks = (one.target for one in spec.task.networks if one.target not in PREDEFINED)
+    gone = (
+        *(f"secret {one.secret_name}" for one in container.secrets if tx.secrets.get(one.secret_id) is None),
+        *(f"config {one.config_name}" for one in container.configs if tx.configs.get(one.config_id) is None),
+        *(f"network {id}" for id in networks if tx.networks.get(id) is None),
+    )
+    return gone[0] if gone else ""
+
+
+def has_unsigned_target(tx: Transaction, op: Operation, service: Service) -> bool:
+    """Whether a failure of this update would bring back an image that lacks its signature. Raises Unproven.
+
+    A registry that does not answer must not cost the service its rollback.
+    """
+    if service.spec.update.failure_action != UpdateConfig.FAILURE_ACTION_ROLLBACK:
+        return False
+    if not service.HasField("previous_spec"):
+        return False
+    container = service.previous_spec.task.container
+    images = needing_signatures(tx, service.previous_spec, service.spec)
+    for wanted in images:
+        if wanted not in op.proofs and wanted not in op.unproven:
+            login = container.registry_auth if same_registry(wanted.image, container.image) else ""
+            raise Unproven(wanted, login, optional=True)
+    return any(op.unproven.get(wanted) for wanted in images)
