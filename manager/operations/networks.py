@@ -61,11 +61,11 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
     network = find(tx.networks, "network", reference)
     name = network.spec.annotations.name
     op.record("RemoveNetwork", name)
+    if name == DEFAULT_NETWORK:
+        raise FailedPrecondition(f"network {name} is the default network: it cannot be removed")
     caller = op.caller_in(tx)
     check_stack(caller, stack_of(network.spec.annotations), f"the network {name}")
     _check_role(caller, network.spec)
-    if name == DEFAULT_NETWORK:
-        raise FailedPrecondition(f"network {name} is the default network: it cannot be removed")
     if network.spec.ingress:
         users = [service for service in tx.services if publishes(service.spec)]
     else:

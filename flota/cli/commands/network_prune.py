@@ -39,7 +39,7 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
     used = {one.network_id for one in answer.use if one.services or one.tasks}
     # dnsrr services have no virtual IP, and services without tasks may soon have some: check the specs, too.
     used |= {attachment.target for service in services for attachment in service.spec.task.networks}
-    removed = []
+    removed, refusal = [], None
     for network in sorted(answer.networks, key=lambda network: natural(network.spec.annotations.name)):
         if network.id in used or network.spec.ingress or not wanted.labels("label", network.spec.annotations.labels):
             continue
@@ -51,8 +51,14 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
             # It is in use after all, or the default network: no error, as the user did not name it.
             if error.code() in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
                 continue
-            raise failure_of(error, session.host) from None
+            if error.code() != grpc.StatusCode.PERMISSION_DENIED:
+                raise failure_of(error, session.host) from None
+            click.echo(f"Warning: network {network.spec.annotations.name} stays: {error.details()}", err=True)
+            refusal = error
+            continue
         removed.append(network.spec.annotations.name)
+    if refusal is not None and not removed:
+        raise failure_of(refusal, session.host)
     if removed:
         click.echo("Deleted Networks:")
         for name in removed:

@@ -201,7 +201,7 @@ def _is_on(task: Task, network: Network) -> bool:
 async def prune(call: Call) -> web.StreamResponse:
     """Remove all unused networks."""
     wanted = call.filters(selection.NETWORKS_PRUNE)
-    deleted = []
+    deleted, refusal = [], None
     of_swarm = await _of_swarm(call)
     used = {*PREDEFINED, *await _used_anywhere(call, of_swarm)}
     there = [AnyNetwork(each, each.id in used) for each in (*await local_containers.bridges(call), *of_swarm)]
@@ -216,8 +216,13 @@ async def prune(call: Call) -> web.StreamResponse:
                 await call.backend.control.RemoveNetwork(RemoveNetworkRequest(network_id=network.id))
             deleted.append(network.spec.annotations.name)
         except grpc.aio.AioRpcError as error:
-            if error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
+            if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                # Another stack's network must not keep the user's own ones from being removed.
+                refusal = error
+            elif error.code() not in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND):
                 raise
+    if refusal is not None and not deleted:
+        raise refusal
     return answer({"NetworksDeleted": deleted or None})
 
 

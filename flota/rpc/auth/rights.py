@@ -18,7 +18,7 @@ Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetS
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/GetStack Control/PlanStack Control/WatchStackRun
-Control/ListRoutes
+Control/ListRoutes NodeDisks/ListImages
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
@@ -31,12 +31,13 @@ Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
+NodeDisks/GetDiskUsage
 """
 # Exec and Attach among them: a container may have been given a hold on its node by an admin.
 _ADMIN = """
 Tasks/Exec Tasks/Attach
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
-NodeDisks/ListImages NodeDisks/PruneImages NodeDisks/PruneBuildCache NodeDisks/GetDiskUsage
+NodeDisks/PruneImages NodeDisks/PruneBuildCache
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
 """
@@ -77,7 +78,7 @@ NEEDED_HERE = _table(_VIEWER_HERE, _OPERATOR_HERE, _ADMIN_HERE)
 
 
 # Calls in the audit log: those that change something, and those that return a key.
-_ONLY_LOOK = ("List", "Check", "Resolve")
+_ONLY_LOOK = ("List", "Check", "Resolve", "GetDiskUsage")
 RECORDED = frozenset(
     path
     for path, role in (NEEDED | NEEDED_HERE).items()

@@ -42,6 +42,10 @@ SETUP = f"""
 # The least role that may run a command | what the role below it is told | the command.
 TABLE = f"""
     viewer   | | service ps bank_web
+    viewer   | | image ls --all-nodes
+    shop     | needs the role operator | system df
+    shop     | needs the role operator | network create spare
+    shop     | needs the role operator | network prune --force
     shop     | needs the role operator | secret create key $FILE
     shop     | needs the role operator | config create conf $FILE
     shop     | needs the role operator | network create net
@@ -85,6 +89,7 @@ TABLE = f"""
     admin    | flota.front-door=dns | secret rm dns2
     admin    | flota.shared-with | secret create --label flota.shared-with=* mine $FILE
     admin    | driver options | volume create --node m1 --opt type=tmpfs --opt device=tmpfs scratch
+    admin    | PruneImages needs the role admin | image prune --force --all-nodes
     admin    | Exec needs the role admin | exec bank_web.1 true
     admin    | UpdateNode needs the role admin | node update --label-add a=b m1
 """  # noqa: E501
