@@ -254,7 +254,8 @@ class CertificateLoop:
             if facts is None or host not in facts.names:
                 raise Refused("the server has sent no certificate for this host and key")
         except Refused as refused:
-            why = f"it could not be renewed: {refused.why}" if renewed else refused.why
+            has_one = any(one.facts.covers(host) for one in view.certificates)
+            why = f"the present one could not be replaced: {refused.why}" if has_one else refused.why
             await self._fail(host, replace(refused, why=why), view, settings, life)
             return
         await self._keep(host, pem, settings.source, view)

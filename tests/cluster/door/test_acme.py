@@ -1,10 +1,16 @@
 """The leader's certificate loop and its client against pebble. The loop's clock is the test's, so days pass at once."""
 
 import asyncio
+import base64
+import http.client
 import http.server
+import json
 import socket
+import ssl
 import threading
 import time
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -175,6 +181,60 @@ async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks_also_by_the_ne
     await leader.configure(server_url="")
     await leader.settle()
     assert leader.troubles == {}, "nobody is asked any longer"
+
+
+class Rationing(Busy):
+    """In front of pebble, which has neither rate limits nor profiles. It refuses orders for the blog."""
+
+    def do_GET(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.path == "/order-plz":
+            order = json.loads(base64.urlsafe_b64decode(json.loads(body)["payload"] + "=="))
+            self.server.profiles.add(order.get("profile"))
+            if order["identifiers"][0]["value"].startswith("blog"):
+                problem = {"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many certificates"}
+                return self.answer(429, [("Retry-After", self.date_time_string(time.time() + HOUR))], problem)
+        context = ssl.create_default_context(cadata=self.server.pebble.root)
+        with closing(http.client.HTTPSConnection(self.server.pebble.directory.split("/")[2], context=context)) as real:
+            real.request(self.command, self.path, body, dict(self.headers))
+            got = real.getresponse()
+            data = got.read()
+        if self.path == "/dir":
+            data = json.loads(data) | {"meta": {"profiles": {"shortlived": "six days"}}}
+        headers = [one for one in got.getheaders() if one[0] not in ("Content-Length", "Transfer-Encoding")]
+        return self.answer(got.status, headers, data)
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def answer(self, status: int, headers: list[tuple[str, str]], data: bytes | dict) -> None:
+        self.send_response(status)
+        for header in headers:
+            self.send_header(*header)
+        self.end_headers()
+        self.wfile.write(data if isinstance(data, bytes) else json.dumps(data).encode())
+
+
+async def test_a_rate_limit_holds_up_its_host_only_and_orders_name_the_profile(tmp_path: Path) -> None:
+    leader = await Leader.of(HOST, "blog.example.com")
+    with pebble(tmp_path / "pebble", 6 * DAY) as real, http.server.HTTPServer(("127.0.0.1", 0), Rationing) as server:
+        server.pebble, server.profiles = real, set()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / "pebble/own.pem")
+        server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        await leader.configure(
+            replace(real, directory=f"https://127.0.0.1:{server.server_port}/dir"), profile="shortlived"
+        )
+        wait = await leader.settle()
+        server.shutdown()
+    assert leader.troubles == {"blog.example.com": "too many certificates"}
+    assert wait == pytest.approx(HOUR, abs=200)
+    assert leader.certificate().names == (HOST,)
+    assert server.profiles == {"shortlived"}
 
 
 async def test_a_change_of_the_settings_ends_a_request_that_hangs() -> None:
