@@ -11,7 +11,7 @@ from random import Random
 
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
-from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, returned
+from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, returned, update_status
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.equipment import Equipment
 from flota.manager.orchestrator.own_spec import updated_in_place
@@ -61,6 +61,8 @@ def decide(service_id: str, world: World) -> Decision:
         returns.waits = bool(service.waits_for)
         return returns
     if is_idle(service):
+        if update_status.is_under_way(service):
+            return Decision([Group(service.id, update=[update_status.without_tasks(service, world.now)])])
         wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
         why = "no request came: the service sleeps" if is_asleep(service) else "the service was stopped"
         return Decision(drop(service, wanted, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
@@ -74,6 +76,8 @@ def decide(service_id: str, world: World) -> Decision:
     undecided = frozenset(map(place_of, aside))
     if waiting and not dependencies.has_begun(service, world.tables):
         decision = Decision()
+        if update_status.is_under_way(service):
+            service = update_status.without_tasks(service, world.now)
     else:
         decision = _MODES[mode_of(service.spec)](service, replace(world, held=waiting, undecided=undecided))
     if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):

@@ -31,7 +31,7 @@ from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_en
 from flota.manager.orchestrator.started import monitor_of, ran_since, started_at
 from flota.manager.orchestrator.tasks import has_no_room, wanted
 from flota.manager.orchestrator.update_plan import Plan
-from flota.manager.orchestrator.update_status import has_failed, is_under_way
+from flota.manager.orchestrator.update_status import has_failed, is_paused, is_under_way
 from flota.specs.restart_policy import STABLE_AFTER
 from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
@@ -135,11 +135,11 @@ def _why(service: Service, old: Task, world: World) -> str:
 
 
 def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> list[Group]:
-    """An update has a second task in the slot. It ends what it began, unless it has failed."""
-    if not has_failed(service):
-        return []
+    """An update has a second task in the slot. It ends what it began, unless it has failed, or is held without room."""
     tried = [task for task in slot.live if task is not old]
-    return drop(service, tried, _SHUTDOWN, world, f"its update has failed, and {short(old.id)} has to move", MOVE)
+    if not has_failed(service) and not (is_paused(service) and all(map(has_no_room, tried))):
+        return []
+    return drop(service, tried, _SHUTDOWN, world, f"its update is paused, and {short(old.id)} has to move", MOVE)
 
 
 def _continue(

@@ -11,7 +11,7 @@ from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
 from flota.specs.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.types_pb2 import TaskState, UpdateStatus
+from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState, UpdateStatus
 
 _GOING_BACK = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
 
@@ -43,14 +43,22 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
         is_job(service)
         or service.update_status.state in _GOING_BACK
         or not is_outdated(service, task, tables.nodes.get(task.node_id))
-        # Ports are allocated for the service's present spec alone.
-        or task.endpoint.spec != service.spec.endpoint
+        or task.spec == service.spec.task
+        # Ports are allocated for the service's present spec alone, and those of the host lead to one task's program.
+        or _host_ports(task.endpoint.spec) != _host_ports(service.spec.endpoint)
         or not _can_be_made_again(task, tables)
     ):
         return service
     former = Service(id=service.id, spec=service.spec, spec_version=task.spec_version)
     former.spec.task.CopyFrom(task.spec)
+    if task.endpoint.spec != service.spec.endpoint:
+        # The old program with the new ports is of neither version: a rollback replaces it, too.
+        former.ClearField("spec_version")
     return former
+
+
+def _host_ports(endpoint: EndpointSpec) -> list[PortConfig]:
+    return [port for port in endpoint.ports if port.publish_mode == PortConfig.PUBLISH_MODE_HOST]
 
 
 def _can_be_made_again(task: Task, tables: ReadTables) -> bool:

@@ -8,6 +8,7 @@ from flota.manager.orchestrator.restart import stopped_at, succeed
 from flota.manager.orchestrator.slots import Decision, Slot, World, drop, fresh
 from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
 from flota.manager.orchestrator.update_plan import Plan
+from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState
@@ -27,7 +28,11 @@ def settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Grou
 
 def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
     """The update has failed: give up new tasks that still wait beside an old one."""
-    waiting = [task for task in slot.live if not task.moves and (task.standby or (task.on_trial and has_no_room(task)))]
+    waiting = [
+        task
+        for task in slot.live
+        if not task.moves and (task.standby or (has_no_room(task) and not is_outdated(service, task, None)))
+    ]
     if len(waiting) == len(slot.live):
         return []
     return drop(service, waiting, _SHUTDOWN, world, "its update has failed", UPDATE)
@@ -73,7 +78,8 @@ def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
     new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
     succeed(new, old)
     # Only a task that serves, or is about to, is worth keeping meanwhile.
-    worth_keeping = old.desired_state == _RUNNING and old.status.state >= TaskState.TASK_STATE_ASSIGNED
+    restarts = old.desired_state == _READY and not old.standby and not is_terminal(old)
+    worth_keeping = (old.desired_state == _RUNNING or restarts) and old.status.state >= TaskState.TASK_STATE_ASSIGNED
     new.on_trial = plan.start_first and serves(old)
     new.standby = not plan.start_first and worth_keeping and standby.is_known_to_all(world)
     kept = old if new.standby or (plan.start_first and worth_keeping) else None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
 
-from flota.manager.clock import seconds
+from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator import lost_nodes
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
@@ -22,10 +22,12 @@ from flota.manager.orchestrator.restart import (
     restarts_in_words,
     schedule,
     should_restart,
+    stopped_at,
     stopping,
     waits,
     why_ended,
 )
+from flota.manager.orchestrator.started import ran_since
 from flota.manager.orchestrator.tasks import (
     Desired,
     has_no_room,
@@ -36,8 +38,10 @@ from flota.manager.orchestrator.tasks import (
     trusted,
     wanted,
 )
+from flota.manager.orchestrator.update_status import has_failed
 from flota.manager.store import ReadTables
-from flota.specs.service_tasks import is_job, is_outdated, was_stopped_with_its_service
+from flota.specs.restart_policy import STABLE_AFTER
+from flota.specs.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_set_aside, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
@@ -127,9 +131,18 @@ def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key
         slot.live = [task for task in slot.tasks if task.desired_state <= last_wanted]
         if slot.live or rolling_back or was_stopped_with_its_service(slot.newest):
             continue
-        if not should_restart(service, slot.newest, slot.tasks):
+        if not should_restart(service, slot.newest, slot.tasks) and not _is_tried_again(service, slot.newest):
             slot.live = [slot.newest]
     return slots
+
+
+def _is_tried_again(service: Service, task: Task) -> bool:
+    """Whether the task failed in the update that a user has resumed since."""
+    status = service.update_status
+    if status.state != UpdateStatus.STATE_UPDATING or task.proven or has_done_its_work(service, task):
+        return False
+    is_new = seconds(task.meta.created_at) >= seconds(status.started_at) and not is_outdated(service, task, None)
+    return is_new and stopped_at(task) < seconds(status.retried_at)
 
 
 def _age(task: Task) -> tuple[int, int, int, str]:
@@ -243,6 +256,9 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
     if lost_nodes.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
         lost_nodes.set_aside(stopped, task)
+    if not replaced_already and not restarts and task is not slot.newest:
+        # An update or a move gave up a newer task beside it. This one says whether the slot stays empty.
+        stopped.resumed_at.CopyFrom(timestamp(world.now))
     group = Group(service.id, update=[stopped])
     if restarts:
         node_id = task.node_id if isinstance(slot.key, str) else ""
@@ -258,7 +274,8 @@ def _takes_over(service: Service, other: Task, task: Task, world: World) -> bool
     """Whether `other` makes a successor of `task` needless: not if an update made it, and it does not get to run."""
     if other.moves and other.replaces == task.id:
         return True
-    stuck = has_no_room(other) or (other.restarts.short_runs and not serves(other))
+    is_stable = serves(other) and world.now - ran_since(other) >= STABLE_AFTER
+    stuck = has_no_room(other) or ((other.restarts.short_runs or has_failed(service)) and not is_stable)
     return not stuck and not is_outdated(service, other, world.node(other.node_id))
 
 

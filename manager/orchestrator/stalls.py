@@ -1,8 +1,10 @@
 """What an update waits for when it has no new task to watch, and for how long it may. Pure."""
 
+import math
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
+from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Slot, World
 from flota.manager.orchestrator.tasks import is_heard, serves
 from flota.manager.orchestrator.update_plan import Plan
@@ -11,7 +13,7 @@ from flota.manager.orchestrator.verdicts import deadline_in_silence, duration
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service
-from flota.v1.types_pb2 import Dependency, UpdateStatus
+from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
 
 @dataclass(frozen=True)
@@ -30,16 +32,16 @@ def is_excluded(service: Service, slot: Slot, world: World) -> bool:
 
 
 def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, world: World) -> Stall | None:
-    """Why the update can begin none of the slots `to_do`; None if it can, or its wait has no deadline."""
+    """Why the update can begin none of the slots `to_do`; None if it can."""
     began = seconds(service.update_status.started_at)
     if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
         return Stall(f"no node took a task of the new version within {duration(plan.deadline)}", began, plan.deadline)
     if not to_do:
         return None
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
-        if _may_wait(service, world):
-            return None
-        return Stall(f"it waited {duration(plan.deadline)} for {world.held}", began, plan.deadline)
+        # A deadline that the user chose also bounds the wait for a job.
+        since = max(began, _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline")))
+        return Stall(f"it waited {duration(plan.deadline)} for {world.held}", since, plan.deadline)
     silent = [node for slot in to_do if (node := _silent_node(slot, world)) is not None]
     # A slot where nothing runs takes its share of the parallelism, and may hold up all others.
     in_the_way = any(_silent_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
@@ -51,15 +53,31 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
 
 
-def _may_wait(service: Service, world: World) -> bool:
-    """Another service's update ends by itself; a job takes as long as it takes, unless a deadline was asked for."""
+def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
+    """When what the service depends on last made progress (wall seconds); infinite while it does.
+
+    Another service's update ends by itself. A job may take as long as it runs, but not fail again and again.
+    """
+    last = 0.0
     for dependency in service.spec.depends_on:
         other = world.tables.services.by_name(dependency.service)
-        if other is not None and is_under_way(other):
-            return True
-        if dependency.condition == Dependency.CONDITION_COMPLETED and not service.spec.update.HasField("deadline"):
-            return True
-    return False
+        if other is None:
+            continue
+        if is_under_way(other):
+            return math.inf
+        if dependency.condition != Dependency.CONDITION_COMPLETED or not with_jobs:
+            continue
+        if other.waits_for:
+            last = max(last, _last_progress(other, world, with_jobs))
+        for task in world.tables.tasks.by("service", other.id):
+            if (
+                task.status.state == TaskState.TASK_STATE_RUNNING
+                and task.desired_state <= TaskState.TASK_STATE_COMPLETE
+            ):
+                return math.inf
+            if not task.restarts.short_runs:
+                last = max(last, stopped_at(task))
+    return last
 
 
 def _silent_node(slot: Slot, world: World) -> Node | None:

@@ -25,7 +25,7 @@ from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.stalls import is_excluded, stall_of
 from flota.manager.orchestrator.started import ran_since, started_at
-from flota.manager.orchestrator.tasks import has_no_room, is_gone, is_heard, serves, wanted
+from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
 from flota.manager.orchestrator.update_plan import Plan
 from flota.manager.orchestrator.verdicts import (
     Outcome,
@@ -34,13 +34,17 @@ from flota.manager.orchestrator.verdicts import (
     in_words,
     is_overdue,
     judge,
+    reported_by,
 )
-from flota.specs.service_tasks import is_outdated
+from flota.specs.service_tasks import is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
+_CLOCK_ROUNDING = 0.001
+# The ratio is stored with 32 bits, in which 0.7 is less than 7 / 10.
+_RATIO_ROUNDING = 1e-7
 
 
 def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
@@ -58,6 +62,8 @@ def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World
             _drop_doubles(service, [slot for slot in dirty if slot.key in resting], world, decision)
             return
         service = update_status.begun(service, message, world.now)
+    elif seconds(service.update_status.started_at) > world.now + _CLOCK_ROUNDING:
+        service = update_status.begun_by_now(service, world.now)
     elif service.update_status.state == UpdateStatus.STATE_UPDATING and message != service.update_status.message:
         service = update_status.with_message(service, message, world.now)
     service = _Step(service, live, dirty, resting, world, decision).take() or service
@@ -79,24 +85,28 @@ class _Step:
             slot.key: verdict for slot in live if (verdict := judge(service, slot, self.plan, world, decision))
         }
         self.busy = {slot.key for slot in live if self._is_busy(slot)}
+        # Empty slots that this decision fills: the next one judges their tasks.
+        made = {place_of(task) for group in decision.groups for task in group.create}
+        self.filled = made - {slot.key for slot in live}
 
     def take(self) -> Service | None:
         """Write what the slots need; returns the service if its update has come to a verdict."""
         plan, by_user = self.plan, update_status.is_paused(self.service)
         concerned = len(self.verdicts.keys() | {slot.key for slot in self.dirty})
         bad = [verdict for verdict in self.verdicts.values() if verdict.is_bad]
-        too_many = bool(bad) and len(bad) / concerned > plan.ratio
+        too_many = bool(bad) and len(bad) / concerned > plan.ratio + _RATIO_ROUNDING
         if too_many and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
             return None if by_user else self._fail_by(bad[0])
         to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
         unproven = any(one.outcome in (Outcome.STARTING, Outcome.WATCHED) for one in self.verdicts.values())
-        if not self.busy and not unproven and not by_user:
+        if not self.busy and not self.filled and not unproven and not by_user:
             stall = stall_of(self.service, self.live, to_do, plan, self.world)
             if stall is None and not to_do:
                 return self._finish(bad)
             if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
                 return self._fail(stall.reason)
-        self._advance(to_do, 0 if self._is_held() else (plan.parallelism or len(self.live)) - len(self.busy))
+        free = plan.parallelism - len(self.filled) if plan.parallelism else len(self.live)
+        self._advance(to_do, 0 if self._is_held() else free - len(self.busy))
         self._record_proofs()
         return None
 
@@ -176,8 +186,12 @@ class _Step:
 
     def _may_take_over(self, slot: Slot, clean: Task) -> bool:
         """Whether the other tasks of the slot may stop now."""
-        if not any(task.status.state >= TaskState.TASK_STATE_ASSIGNED for task in slot.live if task is not clean):
-            return True
+        others = [task for task in slot.live if task is not clean]
+        if not any(
+            one.desired_state == _RUNNING and one.status.state >= TaskState.TASK_STATE_ASSIGNED for one in others
+        ):
+            # None of them runs, but one may soon: it gives way only to a task that can.
+            return not others or standby.has_place(clean)
         if clean.standby or not self.plan.start_first:
             return standby.has_place(clean) and not standby.tries_volumes(clean, slot.live)
         verdict = self.verdicts.get(slot.key)
@@ -187,8 +201,7 @@ class _Step:
         if serves(clean) and not clean.on_trial:
             # A rollback: it never stopped serving.
             return True
-        heard = is_heard(self.world.node(clean.node_id))
-        return self._has_passed(started_at(clean, self.plan.trial)) and heard
+        return self._has_passed(started_at(clean, self.plan.trial)) and self._has_passed(reported_by(clean, self.world))
 
     def _retire(self, slots: list[Slot], free: int) -> None:
         """Stop a global service's tasks on the nodes that its new constraints exclude, last, at the update's pace."""
@@ -222,6 +235,8 @@ class _Step:
     def _finish(self, bad: list[Verdict]) -> Service:
         """No slot is left to do. Failures that were borne still must not add up to a false "completed"."""
         service, world = self.service, self.world
+        if not self.live:
+            return update_status.without_tasks(service, world.now)
         if self.dirty:
             return self._fail_by(self.verdicts[self.dirty[0].key])
         current = (task for slot in self.live for task in slot.live)

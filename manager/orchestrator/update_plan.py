@@ -38,7 +38,9 @@ class Plan:
         if config.HasField("deadline"):
             deadline = config.deadline.ToNanoseconds() / 1e9 or math.inf
         action = config.failure_action
-        if rolling_back and action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
+        # One node that missed an update must not take back a version that all others have run since.
+        catches_up = service.update_status.HasField("completed_at")
+        if (rolling_back or catches_up) and action == UpdateConfig.FAILURE_ACTION_ROLLBACK:
             action = UpdateConfig.FAILURE_ACTION_PAUSE
         return cls(
             parallelism=config.parallelism,

@@ -29,11 +29,35 @@ def has_failed(service: Service) -> bool:
 
 
 def begun(service: Service, message: str, now: float) -> Service:
-    """An update begins."""
+    """An update begins; or one that had ended goes on, for a node that missed it. That keeps its `completed_at`."""
+    before = service.update_status
+    if before.state == UpdateStatus.STATE_ROLLBACK_COMPLETED:
+        changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, "rollback in progress", now)
+        changed.update_status.started_at.CopyFrom(timestamp(now))
+        return changed
     changed = _in_state(service, UpdateStatus.STATE_UPDATING, message, now)
     changed.update_status.CopyFrom(
         UpdateStatus(state=UpdateStatus.STATE_UPDATING, message=message, started_at=timestamp(now))
     )
+    if before.state == UpdateStatus.STATE_COMPLETED:
+        changed.update_status.completed_at.CopyFrom(before.completed_at)
+    return changed
+
+
+def begun_by_now(service: Service, now: float) -> Service:
+    """This leader's clock is behind the one that began the update: its tasks must still count as the update's."""
+    changed = Service()
+    changed.CopyFrom(service)
+    changed.update_status.started_at.CopyFrom(timestamp(now))
+    return changed
+
+
+def without_tasks(service: Service, now: float) -> Service:
+    """No task is left to replace or to judge: a rollback is complete, and an update has no verdict."""
+    if _goes_back(service):
+        return completed(service, now)
+    changed = _in_state(service, UpdateStatus.STATE_UNSPECIFIED, "update ended: the service has no tasks", now)
+    changed.ClearField("update_status")
     return changed
 
 

@@ -28,6 +28,8 @@ from flota.v1.types_pb2 import TaskState
 NEW_LEADER_GRACE = 15.0
 # Seconds between looks at a task whose node is silent.
 _SILENT_NODE_GAP = 1.0
+# Seconds that a worker gets, in a new session or with a new leader, to report the tasks that ended meanwhile.
+_REPORTED_WITHIN = 2.0
 
 
 class Outcome(Enum):
@@ -94,7 +96,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         return Verdict(Outcome.FAILED, task)
     node = world.node(task.node_id)
     if serves(task) and not task.status.unready and is_heard(node):
-        decision.wake(ran_since(task) + plan.monitor)
+        decision.wake(_watched_until(task, plan, world))
         return Verdict(Outcome.WATCHED, task)
     limit = plan.deadline
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
@@ -128,7 +130,19 @@ def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) ->
         run = ran_for(task)
         return ended_by_itself(task) and run is not None and run >= plan.monitor
     ready = serves(task) and not task.status.unready and is_heard(world.node(task.node_id))
-    return ready and ran_since(task) + plan.monitor <= world.now
+    return ready and _watched_until(task, plan, world) <= world.now
+
+
+def reported_by(task: Task, world: World) -> float:
+    """From when on the task's stored status can be relied on (wall seconds); infinite while its node is silent."""
+    node = world.node(task.node_id)
+    if node is None or not is_heard(node):
+        return math.inf
+    return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
+
+
+def _watched_until(task: Task, plan: Plan, world: World) -> float:
+    return max(ran_since(task) + plan.monitor, reported_by(task, world) if plan.monitor else 0.0)
 
 
 def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
