@@ -165,6 +165,9 @@ def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -
     """Have visitors sent to a task that was to take another's place, when that one is gone. True when there was one."""
     alone = [task for task in slot.live if task.on_trial and not _serves_beside(slot, task, world)]
     decision.groups += [Group(service.id, update=[trusted(task, world.now)]) for task in alone]
+    if alone:
+        # The task that is gone may need a successor, and the end of a trial is no event for the loop.
+        decision.wake(world.now)
     return bool(alone)
 
 

@@ -76,14 +76,16 @@ def test_after_a_reboot_the_old_version_comes_back_if_the_new_one_fits_nowhere(s
     run(story())
 
 
+@pytest.mark.parametrize("crashes_first", [False, True])
 @pytest.mark.parametrize("start_first", [False, True])
-def test_a_task_that_waits_for_its_restart_is_not_given_up_for_one_that_fits_nowhere(start_first):
+def test_a_task_that_waits_for_its_restart_is_not_given_up_for_one_that_fits_nowhere(start_first, crashes_first):
     async def story():
         async with World(231).alive(1) as world:
             web_id = await running(world, web(1, start_first=start_first), 1)
-            await crash(world, world.up(web_id)[0])
-            await asyncio.sleep(2)
-            await world.update(web_id, fits_nowhere)
+            steps = [lambda: world.update(web_id, fits_nowhere), lambda: crash(world, world.up(web_id)[0])]
+            for take in reversed(steps) if crashes_first else steps:
+                await take()
+                await asyncio.sleep(2)
             await world.until(lambda: images(world, web_id) == ["app:1"], 30)
 
     run(story())
