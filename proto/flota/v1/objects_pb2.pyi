@@ -941,7 +941,7 @@ class Task(_message.Message):
 
     @_builtins.property
     def resumed_at(self) -> _timestamp_pb2.Timestamp:
-        """When it was wanted again after that: it is its slot's newest task from then on."""
+        """When it was wanted again after that, or ended as the last of its slot: it is the slot's newest task from then on."""
 
     def __init__(
         self,
