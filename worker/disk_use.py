@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.v1.local_pb2 import GetDiskUsageResponse
+from flota.worker.runtime import mounts
 
 # Seconds that one step may take, and after which a container is counted again.
 _MOMENT = 0.05
@@ -73,6 +74,9 @@ def usage_of(state: Path) -> GetDiskUsageResponse:
 def _sizes(top: Path) -> Iterator[int]:
     """Of everything below, files with several names once; what goes meanwhile is left out."""
     seen: set[int] = set()
+    # What a volume's driver has mounted is on another disk, or on a server that may hang.
+    top = Path(os.path.realpath(top))
+    mounted = set(map(str, mounts.below(top))) if top.name == "volumes" else set()
     waiting = [str(top)]
     while waiting:
         try:
@@ -81,12 +85,13 @@ def _sizes(top: Path) -> Iterator[int]:
         except OSError:
             continue
         for entry in found:
+            if entry.path in mounted:
+                continue
             try:
                 status = entry.stat(follow_symlinks=False)
             except OSError:
                 continue
             if entry.is_dir(follow_symlinks=False):
-                # What a volume's driver has mounted is on another disk, or on a server.
                 if not os.path.ismount(entry.path):
                     waiting.append(entry.path)
             elif status.st_nlink > 1:

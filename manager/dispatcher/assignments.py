@@ -26,6 +26,7 @@ from flota.manager.dispatcher.peers import (
     as_sent,
     endpoint_of,
     is_ready,
+    is_starting,
     node_peer,
     peers_of,
     publishes,
@@ -63,6 +64,7 @@ class _Placement(NamedTuple):
     node_id: str
     needs: tuple[Key, ...]
     ready: bool
+    starting: bool
 
 
 _UPDATE, _REMOVE = AssignmentChange.ACTION_UPDATE, AssignmentChange.ACTION_REMOVE
@@ -271,7 +273,8 @@ class Assignments:
 
     def _set_peers(self, task: Task) -> None:
         endpoint = self._endpoints.get(task.node_id)
-        for peer in peers_of(task, self._gets_traffic(task), endpoint or Endpoint(""), self._is_encrypted):
+        node = self._tables.nodes.get(task.node_id)
+        for peer in peers_of(task, node, self._gets_traffic(task), endpoint or Endpoint(""), self._is_encrypted):
             if endpoint is None:
                 # Its node was removed from the cluster.
                 self._drop_peer(peer.network_id, task.id)
@@ -435,7 +438,7 @@ def _placement(task: Task) -> _Placement | None:
         *(("secret", reference.secret_id) for reference in container.secrets),
         *(("config", reference.config_id) for reference in container.configs),
     ]
-    return _Placement(task.node_id, tuple(dict.fromkeys(needs)), is_ready(as_sent(task)))
+    return _Placement(task.node_id, tuple(dict.fromkeys(needs)), is_ready(as_sent(task)), is_starting(task))
 
 
 def _differs(old: Task | None, new: Task | None) -> bool:

@@ -3,11 +3,12 @@
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from flota.specs.task_templates import expand
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_set_aside, task_name
-from flota.v1.types_pb2 import PortConfig, TaskState, TunnelKey
+from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
 
 def is_ready(task: Task) -> bool:
@@ -19,6 +20,12 @@ def is_ready(task: Task) -> bool:
     status = task.status
     runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
     return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
+
+
+def is_starting(task: Task) -> bool:
+    """Whether the task is to run, but is not ready: members of a cluster must find each other to become healthy."""
+    is_to_run = TaskState.TASK_STATE_READY < task.desired_state <= TaskState.TASK_STATE_COMPLETE
+    return is_to_run and not is_ready(task)
 
 
 def as_sent(task: Task) -> Task:
@@ -49,9 +56,12 @@ def endpoint_of(node: Node) -> Endpoint:
     return Endpoint(underlay_address(node), tuple(node.description.tunnel_keys))
 
 
-def peers_of(task: Task, ready: bool, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> Iterator[NetworkPeer]:
+def peers_of(
+    task: Task, node: Node | None, ready: bool, endpoint: Endpoint, is_encrypted: Callable[[str], bool]
+) -> Iterator[NetworkPeer]:
     """The task's place on each of its networks; of which `is_encrypted` knows by their ids."""
-    name = task_name(task)
+    name, hostname = task_name(task), expand(task.spec.container.hostname, task, node)
+    starting = not ready and is_starting(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
     for attachment in task.networks:
         if attachment.addresses:
             yield NetworkPeer(
@@ -66,6 +76,8 @@ def peers_of(task: Task, ready: bool, endpoint: Endpoint, is_encrypted: Callable
                 node_id=task.node_id,
                 vtep=endpoint.vtep,
                 ready=ready,
+                starting=starting,
+                hostname=hostname,
                 tunnel_keys=endpoint.keys if is_encrypted(attachment.network_id) else (),
             )
 

@@ -4,7 +4,8 @@ On a network a service `web` of stack `shop` (service name `shop_web`, alias `we
 
     shop_web, web, web.shop           its virtual address, or its ready tasks when it has none (dnsrr)
     tasks.shop_web, tasks.web         its ready tasks
-    shop_web.3, web.3                 the ready task in slot 3
+    shop_web.3, web.3                 the ready task in slot 3; without one, the task that starts there
+    node-3 (the task's hostname)      likewise, among the tasks with that hostname; the names above take precedence
     shop_web.3.ID (the task's name)   that task, ready or not; a container without a service only while it is ready
     each of these with .NETWORK       the same, should a name be on several of the asker's networks
 
@@ -20,6 +21,7 @@ from functools import lru_cache
 from typing import NamedTuple, TypeVar
 
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
+from flota.v1.ids import container_id
 from flota.v1.types_pb2 import EndpointSpec, PortConfig
 
 T = TypeVar("T")
@@ -45,6 +47,10 @@ class NameTable:
         # Of services, by their names; names of ready tasks, by the names they answer to.
         self._ports: dict[str, dict[str, tuple[ServicePort, ...]]] = {}
         self._ready: dict[str, dict[str, str]] = {}
+        # Tasks by their hostnames; those that are starting, by the names of their slots and by their hostnames.
+        self._hosts: dict[str, dict[str, tuple[str, ...]]] = {}
+        self._starting: dict[str, dict[str, tuple[str, ...]]] = {}
+        self._starting_hosts: dict[str, dict[str, tuple[str, ...]]] = {}
         # By their tasks: the peer as it was added, and as it is now. None: there was, or is, none.
         self._changed: dict[str, tuple[NetworkPeer | None, NetworkPeer | None]] = {}
 
@@ -60,7 +66,13 @@ class NameTable:
                 return (*addresses, *(one for of in (tasks or {}).values() for one in of if alone and ":" in one))
         if tasks is None:
             return None if virtual is None else ()
-        return tuple(address for addresses in tasks.values() for address in addresses)
+        return _all(tasks) or _all(self._starting.get(name, {}))
+
+    def host(self, name: str) -> tuple[str, ...] | None:
+        """As `lookup`, for a task's hostname."""
+        self._take_changes()
+        tasks = self._hosts.get(name)
+        return None if tasks is None else _all(tasks) or _all(self._starting_hosts.get(name, {}))
 
     def service(self, name: str) -> list[tuple[str, int]] | None:
         """(a task's name, the port it listens on) for a name in lower case, or `_PORT._PROTOCOL.NAME`.
@@ -116,6 +128,12 @@ class NameTable:
             self._tasks.setdefault(name, {})[peer.task_id] = addresses if peer.ready or not needs_ready else ()
             if peer.ready:
                 self._ready.setdefault(name, {})[peer.task_id] = (peer.task_name or peer.task_id).lower()
+        hostname = _hostname(peer)
+        self._hosts.setdefault(hostname, {})[peer.task_id] = addresses if peer.ready else ()
+        if peer.starting:
+            self._starting_hosts.setdefault(hostname, {})[peer.task_id] = addresses
+            for name in _slot_names(peer):
+                self._starting.setdefault(name, {})[peer.task_id] = addresses
         for address in addresses:
             self._reverse.setdefault(address, {})[peer.task_id] = peer.task_name or peer.task_id
 
@@ -124,6 +142,10 @@ class NameTable:
         for name, _needs_ready in _peer_names(peer):
             _drop(self._tasks, name, peer.task_id)
             _drop(self._ready, name, peer.task_id)
+        for table in (self._hosts, self._starting_hosts):
+            _drop(table, _hostname(peer), peer.task_id)
+        for name in _slot_names(peer) if peer.starting else ():
+            _drop(self._starting, name, peer.task_id)
         for address in peer.addresses:
             _drop(self._reverse, address.partition("/")[0], peer.task_id)
 
@@ -179,11 +201,23 @@ def _peer_names(peer: NetworkPeer) -> Iterable[tuple[str, bool]]:
     for name in _service_names(peer.service_name, peer.aliases):
         yield name, True
         yield f"tasks.{name}", True
-        if peer.slot:
-            yield f"{name}.{peer.slot}", True
+    for name in _slot_names(peer):
+        yield name, True
     if peer.task_name:
         # One without a service has no other name by which it is to be found: that leads to it only while it is there.
         yield peer.task_name.lower(), not peer.service_id
+
+
+def _slot_names(peer: NetworkPeer) -> list[str]:
+    return [f"{name}.{peer.slot}" for name in _service_names(peer.service_name, peer.aliases)] if peer.slot else []
+
+
+def _hostname(peer: NetworkPeer) -> str:
+    return peer.hostname.lower() or container_id(peer.task_id)[:12]
+
+
+def _all(tasks: dict[str, tuple[str, ...]]) -> tuple[str, ...]:
+    return tuple(address for addresses in tasks.values() for address in addresses)
 
 
 def _drop(table: dict[str, dict[str, T]], key: str, owner: str) -> None:

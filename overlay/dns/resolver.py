@@ -78,6 +78,9 @@ class Resolver:
             return self._records[key]
         except KeyError:
             addresses = self._find(name, networks, NameTable.lookup)
+            if addresses is None:
+                # No hostname hides a service, on whichever of the networks that is.
+                addresses = self._find(name, networks, NameTable.host)
             records = None if addresses is None else _records(kind, addresses)
             self._records[key] = records
             return records

@@ -20,8 +20,8 @@ import struct
 import subprocess
 import termios
 import tty
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -40,6 +40,7 @@ _NOT_EXECUTABLE, _NOT_FOUND = 126, 127
 _SYS_PIDFD_GETFD = 438
 _libc = ctypes.CDLL(None, use_errno=True)
 _MISSING = "no such file or directory"
+_sinks: set[asyncio.Task[int]] = set()
 
 
 class CannotRun(ContainerError):
@@ -288,16 +289,35 @@ def _with_terminal(command: Sequence[str], size: Size | None) -> Command:
     return Command(process, True, ours, {ours: STDOUT})
 
 
+@contextmanager
+def _output(quiet: bool) -> Iterator[int]:
+    """Unwanted output goes to a `cat`, which ends with the last writer: the command may outlive this worker."""
+    if not quiet:
+        yield subprocess.PIPE
+        return
+    reader, writer = os.pipe()
+    try:
+        processes.open_to_all(writer)
+        sink = subprocess.Popen(["cat"], stdin=reader, stdout=subprocess.DEVNULL, start_new_session=True)
+        reaped = asyncio.create_task(_reap(sink), name=f"output of an exec {sink.pid}")
+        _sinks.add(reaped)
+        reaped.add_done_callback(_sinks.discard)
+        yield writer
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
 def _with_pipes(command: Sequence[str], stdin: bool, quiet: bool) -> Command:
-    out = subprocess.DEVNULL if quiet else subprocess.PIPE
-    process = subprocess.Popen(
-        command,
-        stdin=subprocess.PIPE if stdin else subprocess.DEVNULL,
-        stdout=out,
-        stderr=out,
-        start_new_session=True,
-        bufsize=0,
-    )
+    with processes.no_input() as nothing, _output(quiet) as out:
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE if stdin else nothing,
+            stdout=out,
+            stderr=out,
+            start_new_session=True,
+            bufsize=0,
+        )
     ends = [None if one is None else os.dup(one.fileno()) for one in (process.stdin, process.stdout, process.stderr)]
     for one in (process.stdin, process.stdout, process.stderr):
         if one is not None:
@@ -308,6 +328,7 @@ def _with_pipes(command: Sequence[str], stdin: bool, quiet: bool) -> Command:
     for descriptor in ends:
         if descriptor is not None:
             os.set_blocking(descriptor, False)
+            processes.open_to_all(descriptor)
     return Command(process, False, -1 if given is None else given, outputs)
 
 

@@ -120,6 +120,10 @@ async def launch(order: Order, conmon: str, program: Program, place: Place, limi
     # down the daemon. The container's process exists already and does not inherit this.
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, process.pid, os.getpriority(os.PRIO_PROCESS, 0) + _NICENESS)
+    for stream in range(3):
+        # It may have ended already.
+        with suppress(OSError):
+            processes.open_to_all(f"/proc/{pid}/fd/{stream}")
     return Record(boot_id(), pid, started(pid), process.pid, started(process.pid))
 
 

@@ -12,12 +12,13 @@ import os
 import re
 import shutil
 import signal
+import threading
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from flota.worker.runtime import exec, processes
+from flota.worker.runtime import exec, process_tree, processes
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.exec import Command, Files, Size
 from flota.worker.runtime.machine import RuntimeUnavailable, hybrid_cgroups
@@ -123,7 +124,7 @@ class Program:
     async def execute(self, container_id: str, process: dict[str, Any], scratch: Path, limit: float) -> Completed:
         """Run `process` (as in config.json) in a running container. `scratch` is a directory for temporary files.
 
-        Raises TimeoutError; the process and its group are killed then.
+        Raises TimeoutError; the process and its descendants are killed then.
         """
         self._executed += 1
         wanted, pid_file = (scratch / f"exec-{self._executed}.{kind}" for kind in ("json", "pid"))
@@ -199,7 +200,7 @@ def _kill(parent: int, pid_file: Path) -> None:
         pid = int(pid_file.read_text())
         # The pid cannot have been reused while the parent still waits for the process.
         if processes.parent(pid) == parent:
-            os.killpg(os.getpgid(pid), signal.SIGKILL)
+            threading.Thread(target=process_tree.kill, args=(pid,), name="end of a check", daemon=True).start()
             return
     except (OSError, ValueError):
         pass

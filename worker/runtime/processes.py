@@ -7,8 +7,10 @@ it goes through a pipe, and only its beginning is kept.
 
 import asyncio
 import os
+import stat
 import subprocess
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from flota.base.background import to_the_end
@@ -58,6 +60,24 @@ def parent(pid: int) -> int:
         return int(file.read().rpartition(")")[2].split()[1])
 
 
+@contextmanager
+def no_input() -> Iterator[int]:
+    """An empty input for a container. Not the node's /dev/null, which the runtime would give to its user."""
+    reader, writer = os.pipe()
+    os.close(writer)
+    try:
+        open_to_all(reader)
+        yield reader
+    finally:
+        os.close(reader)
+
+
+def open_to_all(pipe: int | str) -> None:
+    """Let any user in a container open /dev/stdout and its like again, as after gosu. Only pipes. Raises OSError."""
+    if stat.S_ISFIFO(os.stat(pipe).st_mode):
+        os.chmod(pipe, 0o666)
+
+
 async def run(
     command: Sequence[str],
     *,
@@ -79,7 +99,9 @@ async def run(
             await finished(process, limit)
         except BaseException:
             process.kill()
-            process.wait()
+            # One that is stuck in a file system does not end even so; subprocess collects it later.
+            with suppress(TimeoutError):
+                await to_the_end(finished(process, _KILL_LIMIT))
             raise
         text = os.pread(output, most, 0).decode(errors="replace")
         return Completed(process.returncode, text.strip())
@@ -110,9 +132,11 @@ async def run_users(command: Sequence[str], *, limit: float, end: Callable[[int]
         os.set_blocking(reader, False)
         loop.add_reader(reader, read)
         try:
-            process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is the wait below
-                command, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer, start_new_session=True
-            )
+            open_to_all(writer)
+            with no_input() as nothing:
+                process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is the wait below
+                    command, stdin=nothing, stdout=writer, stderr=writer, start_new_session=True
+                )
         finally:
             os.close(writer)
         try:

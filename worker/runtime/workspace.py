@@ -103,13 +103,14 @@ class Workspace:
             try:
                 # Any user in the container may open /dev/stdout.
                 os.fchmod(writer, 0o666)
-                process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is waited for below
-                    self._maker.program.arguments("run", "--bundle", str(self._paths.bundle), self.id),
-                    stdin=subprocess.DEVNULL,
-                    stdout=writer,
-                    stderr=writer,
-                    start_new_session=True,
-                )
+                with processes.no_input() as nothing:
+                    process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is waited for below
+                        self._maker.program.arguments("run", "--bundle", str(self._paths.bundle), self.id),
+                        stdin=nothing,
+                        stdout=writer,
+                        stderr=writer,
+                        start_new_session=True,
+                    )
             finally:
                 os.close(writer)
             try:

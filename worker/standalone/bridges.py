@@ -356,6 +356,7 @@ class Bridges:
                 aliases=one.aliases,
                 addresses=one.addresses,
                 ready=True,
+                hostname=task.spec.container.hostname,
             )
             for one in given
             if one.network_id in self._networks

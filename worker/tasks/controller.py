@@ -119,6 +119,8 @@ class Controller:
         self._renewing: asyncio.Task[None] | None = None
         self._ends = self._has_end()
         self._skip_grace = False
+        # For users: that the program was killed at the end of its grace period.
+        self._killed = ""
         # How the program ended, while it is not restarted yet.
         self._crash: Outcome | None = None
         self._restarts = LocalRestarts(task, self.status, time.time())
@@ -212,7 +214,10 @@ class Controller:
                 raise
         finally:
             self._stepping = None
-        return self._crash or Outcome(SHUTDOWN, "shutdown", exit=await self._stop())
+        if self._crash is not None:
+            return self._crash
+        exit = await self._stop()
+        return Outcome(SHUTDOWN, "shutdown", "" if self._parts.again else self._killed, exit)
 
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
@@ -439,7 +444,7 @@ class Controller:
                     async with asyncio.timeout(grace):
                         return await containers.wait(self.id)
                 except TimeoutError:
-                    pass
+                    self._killed = f"killed: it had not ended after its stop grace period of {grace:g} s"
             await containers.signal(self.id, signal.SIGKILL)
             return await containers.wait(self.id)
         except ContainerError:

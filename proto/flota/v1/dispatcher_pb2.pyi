@@ -322,6 +322,8 @@ class NetworkPeer(_message.Message):
     VTEP_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
     TUNNEL_KEYS_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    STARTING_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     task_id: _builtins.str
     """Also the key: one per task and network. Of a node, its id."""
@@ -336,6 +338,10 @@ class NetworkPeer(_message.Message):
     """RUNNING, and so an answer to its service's name. A peer that is not yet or no longer ready (it was told to
     stop) keeps its addresses reachable until it is gone.
     """
+    hostname: _builtins.str
+    """The hostname in its spec, with templates expanded; empty = the default."""
+    starting: _builtins.bool
+    """Not ready, but wanted running on a node that answers: its hostname and its slot's name may lead to it."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -361,10 +367,12 @@ class NetworkPeer(_message.Message):
         vtep: _builtins.str = ...,
         ready: _builtins.bool = ...,
         tunnel_keys: _abc.Iterable[_types_pb2.TunnelKey] | None = ...,
+        hostname: _builtins.str = ...,
+        starting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "network_id", b"network_id", "node_id", b"node_id", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "starting", b"starting", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

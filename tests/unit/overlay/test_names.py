@@ -209,3 +209,16 @@ def test_by_ipv6_a_name_leads_to_tasks_and_by_ipv4_to_the_virtual_address() -> N
     )
     assert table.lookup("shop_web") == ("10.0.1.100", "fd00::1")
     assert table.lookup("tasks.shop_web") == ("10.0.1.2", "fd00::1")
+
+
+def test_hostnames_and_slots_lead_to_a_starting_task_until_one_is_ready() -> None:
+    table, starting, ready = NameTable(), a_peer(1, ready=False), a_peer(2)
+    starting.starting, ready.slot = True, 1
+    starting.hostname = ready.hostname = "Node-1"
+    table.change_peer(None, starting)
+    assert (table.host("node-1"), table.lookup("web.1"), table.lookup("web")) == (("10.0.1.2",), ("10.0.1.2",), ())
+    table.change_peer(None, ready)
+    assert table.host("node-1") == table.lookup("web.1") == ("10.0.1.3",)
+    for peer in (starting, ready):
+        table.change_peer(peer, None)
+    assert (table.host("node-1"), table.lookup("web.1")) == (None, None)

@@ -201,7 +201,11 @@ async def test_stop_signal_then_grace_then_sigkill() -> None:
     one = Life(node, task())
     await one.until("RUNNING")
     one.want(SHUTDOWN)
-    assert await one.until("SHUTDOWN") == (10.0, "SHUTDOWN", "")
+    assert await one.until("SHUTDOWN") == (
+        10.0,
+        "SHUTDOWN",
+        "killed: it had not ended after its stop grace period of 10 s",
+    )
     assert node.notes[4:] == ["SIGTERM", "SIGKILL", "detach"]
     assert one.controller.status.container.exit_code == 137
 

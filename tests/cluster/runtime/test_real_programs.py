@@ -1,0 +1,36 @@
+"""What databases and their entry points need of a container. Needs root."""
+
+import pytest
+
+from flota.worker.runtime.exec_spec import Execution
+from flota.worker.runtime.runtime import Runtime
+from tests.cluster.runtime.world import World, running, said
+
+
+@pytest.mark.parametrize(
+    "check", ["sleep 100 || exit 1", "while :; do sleep 100; done", "(sleep 100 | cat; true); sleep 100; true"]
+)
+async def test_a_check_that_is_cut_short_leaves_nothing_to_process_1(world: World, runtime: Runtime, check: str):
+    # It never collects a child, so that every one that it gets stays visible.
+    container = world.container("/bin/sleep", "1000")
+    await running(runtime, container)
+    with pytest.raises(TimeoutError):
+        await runtime.execute(container.id, ["/bin/sh", "-c", check], limit=0.5)
+    done = await runtime.execute(container.id, ["/bin/sh", "-c", "echo $$ /proc/[0-9]*"], limit=30)
+    own, *there = done.output.split()
+    assert set(there) == {"/proc/1", f"/proc/{own}"}
+
+
+async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: World, runtime: Runtime) -> None:
+    container = world.container("/bin/sleep", "1000")
+    await running(runtime, container)
+    line = 'for n in 0 1 2; do [ "$(stat -Lc "%F %a" /proc/$$/fd/$n)" = "fifo 666" ] || exit 1; done'
+    assert (await runtime.execute(container.id, ["/bin/sh", "-c", line], limit=30)).code == 0
+    for quiet in (False, True):
+        async with runtime.command(container.id, Execution(["/bin/sh", "-c", line], quiet=quiet)) as command:
+            assert await command.wait() == 0
+
+
+async def test_standard_output_can_be_opened_after_a_change_of_user(world: World, runtime: Runtime) -> None:
+    container = world.container("stat -Lc %a /proc/1/fd/1 /proc/1/fd/2")
+    assert await said(world, runtime, container) == ["666", "666"]
