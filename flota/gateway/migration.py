@@ -8,12 +8,14 @@ secrets.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from flota.gateway.translation import requests
 from flota.gateway.translation.fields import Fields
 from flota.rpc.errors import FlotaError
+from flota.specs.syntax.traefik import follow_labels, web_port
+from flota.v1.front_door import place_of
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount
 
@@ -72,7 +74,19 @@ def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str
     steps += [_secret(each, here, secrets) for each in source.secrets]
     missing = {(step.kind, step.name) for step in steps if step.spec is None and not step.there}
     steps += [_service(each, here, names, missing) for each in source.services]
-    return Plan(steps, _labels(source.nodes))
+    specs = [step.spec for step in steps if isinstance(step.spec, ServiceSpec)]
+    proxy = next((spec.annotations.name for spec in specs if web_port(spec)), "")
+    return Plan([_with_routes(step, proxy) for step in steps], _labels(source.nodes))
+
+
+def _with_routes(step: Step, proxy: str) -> Step:
+    """Labels for Traefik give routes, unless they are left to the service `proxy`."""
+    if not isinstance(step.spec, ServiceSpec):
+        return step
+    warnings = follow_labels(step.spec, ServiceSpec(), proxy)
+    places = ", ".join(dict.fromkeys(map(place_of, step.spec.routes)))
+    routes = [f"its labels for Traefik become routes: {places}"] if places else []
+    return replace(step, notes=(*step.notes, *routes, *warnings))
 
 
 def _is_ours(network: Json) -> bool:

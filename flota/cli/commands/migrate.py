@@ -104,6 +104,21 @@ async def _make(session: Session, plan: Plan) -> None:
         except grpc.aio.AioRpcError as error:
             raise CommandFailed(f"{step.kind} {step.name}: {failure_of(error, session.host)}") from None
         click.echo(f"Created {step.kind} {step.name}")
+    await _name_closed_routes(session, plan)
+
+
+async def _name_closed_routes(session: Session, plan: Plan) -> None:
+    """Only at the end: a route may name a middleware of a service that is created later."""
+    from flota.v1.control_pb2 import ListRoutesRequest
+    from flota.v1.specs_pb2 import ServiceSpec
+
+    routed = {step.name: step.notes for step in plan.steps if isinstance(step.spec, ServiceSpec) and step.spec.routes}
+    if not routed:
+        return
+    for service in (await session.control.ListRoutes(ListRoutesRequest())).services:
+        for warning in service.warnings:
+            if warning not in routed.get(service.service_name, (warning,)):
+                click.echo(f"service {service.service_name}: {warning}", err=True)
 
 
 async def _create(session: Session, step: Step) -> None:

@@ -62,6 +62,18 @@ def test_everything_is_made_by_name_and_in_order() -> None:
     assert (task.container.configs[0].config_id, task.container.configs[0].config_name) == ("", "page")
 
 
+def test_labels_for_traefik_give_routes_unless_it_comes_along() -> None:
+    def service(name: str, **more: Any) -> dict[str, Any]:
+        return {"Spec": {"Name": name, "TaskTemplate": {"ContainerSpec": {"Image": name}}, **more}}
+
+    app = service("app", Labels={"traefik.http.routers.r.rule": "Host(`a.b`)"})
+    traefik = service("traefik", EndpointSpec={"Ports": [{"TargetPort": 80, "PublishedPort": 80}]})
+    for others, hosts, note in (([], ["a.b"], "become routes: a.b"), ([traefik], [], "left to service traefik")):
+        step = plan(DockerSwarm(services=[app, *others]), {kind: set() for kind in KINDS}, {}).steps[0]
+        assert [route.host for route in step.spec.routes] == hosts
+        assert note in step.notes[0]
+
+
 def test_what_a_person_must_know_is_said() -> None:
     made = planned({"password": b"hidden"})
     assert any("data" in note for note in made.steps[-1].notes)
