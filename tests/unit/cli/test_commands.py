@@ -324,7 +324,7 @@ _flota_completion flota
 echo "${{COMPREPLY[@]}}"
 """
     done = subprocess.run(
-        ["bash", "--norc", "-c", script], env=os.environ | {"FLOTA_HOST": swarm.host},
+        ["bash", "--norc", "-c", script], env=os.environ | {"FLOTA_HOST": swarm.host, "FLOTA_COMPLETION_SECONDS": "60"},
         capture_output=True, text=True, check=True,
     )  # fmt: skip
     assert done.stdout.splitlines()[-1] == "web"
