@@ -44,6 +44,7 @@ TOOLS: dict[str, Path | str] = {
     "ssh": "ssh",
     "sshd": CACHE / "ssh/sshd",
     "traefik": CACHE / "traefik/bin/traefik",
+    "oauth2-proxy": CACHE / "oauth2-proxy/bin/oauth2-proxy",
     "zsh": "zsh",
 }
 

@@ -29,13 +29,20 @@ local function has(list, name)
     return false
 end
 
+-- One spelling of the host: the service's rules go by it.
+local function host_of(txn)
+    return ((txn.f:req_fhdr("x-forwarded-host") or ""):lower():gsub("%.+$", ""):gsub("%.+:", ":"))
+end
+
+local function url_of(txn)
+    return (txn.f:req_fhdr("x-forwarded-proto") or "http") .. "://" .. host_of(txn) .. (txn.f:pathq() or "/")
+end
+
 local function question(txn, settings, headers)
-    local method, uri = txn.f:method(), txn.f:pathq() or "/"
-    -- One spelling of the host: the service's rules go by it.
-    local host = (txn.f:req_fhdr("x-forwarded-host") or ""):lower():gsub("%.+$", ""):gsub("%.+:", ":")
+    local method, uri, host = txn.f:method(), txn.f:pathq() or "/", host_of(txn)
     local own = {
         ["x-forwarded-method"] = method, ["x-forwarded-host"] = host, ["x-forwarded-uri"] = uri, ["x-original-method"] = method,
-        ["x-original-url"] = (txn.f:req_fhdr("x-forwarded-proto") or "http") .. "://" .. host .. uri,
+        ["x-original-url"] = url_of(txn),
     }
     local lines = {
         (settings.keep_method and method or "GET") .. " " .. settings.target[1] .. " HTTP/1.1",
@@ -99,7 +106,8 @@ local function refusal(txn, socket, settings, status, headers)
     local reply = txn:reply()
     if status == 401 and settings.sign_in then
         reply:set_status(302)
-        reply:add_header("location", settings.sign_in[1])
+        local back = url_of(txn):gsub("[^%w._~-]", function(one) return ("%%%02X"):format(one:byte()) end)
+        reply:add_header("location", (settings.sign_in[1]:gsub("{url}", function() return back end)))
         return reply
     end
     local room = LARGEST

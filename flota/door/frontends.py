@@ -22,6 +22,7 @@ from flota.v1.routes_pb2 import HttpRoute
 ASKING = "ask"
 # How many trusted proxies may follow one another.
 _HOPS = 4
+_UNKNOWN = "0.0.0.0"
 # How both versions of the PROXY protocol begin.
 _PROXY_SIGNATURES = "50524f585920 0d0a0d0a000d"
 
@@ -93,6 +94,10 @@ def _forwarded(trusted_proxies: Collection[str], files: Files) -> list[str]:
             lines.append(f"http-request {action} if {chain} {{ req.hdr(x-forwarded-proto,-1) -i https }}")
         for hop in range(1, _HOPS + 1):
             entry = f"req.hdr_ip(x-forwarded-for,-{hop})"
+            # A client whose address cannot be read must not pass for the proxy, which allow lists may have.
+            lines.append(
+                f"http-request set-src ipv4({_UNKNOWN}) if {chain} {{ req.hdr_cnt(x-forwarded-for) ge {hop} }}"
+            )
             lines.append(f"http-request set-src {entry} if {chain}")
             chain += f" {trusted.replace('src', entry, 1)}"
         client, scheme, port = "%[src]", "%[var(txn.secure),iif(https,http)]", "%[var(txn.port)]"

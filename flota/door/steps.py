@@ -114,6 +114,8 @@ class Steps:
             yield "sc-set-gpt0(1) 1"
         if step.user_header:
             self.added[0] += 256
+            # To many programs _ and - are the same.
+            yield f"del-header {step.user_header.replace('-', '_')}"
             yield f"set-header {step.user_header} %[http_auth_user]"
         if step.remove_header:
             yield "del-header Authorization"
@@ -149,6 +151,10 @@ class Steps:
         value = "".join(literal(part) if isinstance(part, str) else f"\\{part + 1}" for part in parts)
         entry = {limited(f"^(.*?){pattern.text}(.*)$"): f"{before}\\1{value}\\{len(pattern.groups) + 2}"}
         yield f"deny deny_status 400 unless {{ {sample} -m reg -f {self._files.lines([decidable(step.pattern)])} }}"
+        if not step.pattern.startswith("^") or "|" in step.pattern:
+            # Traefik would replace a second match, too: refuse the request rather than lead it elsewhere.
+            twice = limited(f"^(?>.*?{pattern.text})(?=.).*?(?!^){pattern.text}")
+            yield f"deny deny_status 400 if {{ {sample} -m reg -f {self._files.lines([twice])} }}"
         yield "unset-var(txn.new)"
         yield f"set-var(txn.new) {sample},map_regm({self._files.map(entry)})"
 

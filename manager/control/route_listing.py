@@ -7,8 +7,8 @@ from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.operations.routes import catalog_of
-from flota.specs.routing.resolving import resolve, route_warnings
-from flota.specs.syntax.traefik import routes_of_labels
+from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
+from flota.specs.syntax.traefik import traefik_labels
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
 from flota.v1.routes_pb2 import HttpRoute
 
@@ -17,14 +17,12 @@ class Routes(ControlBase):
     """See the module's docstring."""
 
     async def ListRoutes(self, request: ListRoutesRequest, context: Any) -> ListRoutesResponse:
-        """Of all services that have routes."""
+        """Of all services that have routes, or labels that give none."""
         store = await self._fresh()
         catalog, answer = catalog_of(store), ListRoutesResponse()
-        for service in [one for one in store.services if one.spec.routes]:
+        for service in [one for one in store.services if one.spec.routes or traefik_labels(one.spec)]:
             routes = resolve(service, catalog)
-            warnings = route_warnings(service, routes, catalog)
-            if any(route.HasField("router") for route in routes):
-                warnings += routes_of_labels(service.spec).warnings
+            warnings = route_warnings(service, routes, catalog) + label_warnings(service, routes, catalog)
             name = service.spec.annotations.name
             answer.services.add(service_id=service.id, service_name=name, routes=map(_shown, routes), warnings=warnings)
             # The event loop carries heartbeats, too.

@@ -115,7 +115,7 @@ async def cluster(session: Session) -> list[Finding]:
     return [
         *nodes_found(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
-        *(await route_findings(session, nodes) if any(each.spec.routes for each in services) else ()),
+        *(await route_findings(session, nodes) if any(map(_asks_for_routes, services)) else ()),
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *clocks(tasks, names),
@@ -176,6 +176,12 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
         yield warning("front door", f"no certificate for {host}: {why}", "it is retried, less and less often")
     if not silent:
         yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
+
+
+def _asks_for_routes(service: Service) -> bool:
+    from flota.specs.syntax.traefik import traefik_labels
+
+    return bool(service.spec.routes or traefik_labels(service.spec))
 
 
 async def route_findings(session: Session, nodes: Iterable[Node]) -> list[Finding]:

@@ -7,17 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TypeVar
-from urllib.parse import urlsplit
 
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
 from flota.specs.syntax.traefik import Sections, is_enabled, sections, traefik_labels, web_port
-from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS, USUAL_PORT
+from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
-from flota.v1.routes_pb2 import HttpRoute, RouteStep
+from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig
 
@@ -54,8 +53,16 @@ class _Reachable:
 
     source: Source
     aliases: frozenset[str]
-    # Host of a route → its port and protocol.
-    hosts: Mapping[str, tuple[int, HttpRoute.Protocol.ValueType]] = field(default_factory=dict)
+    # Its routes for HTTP and HTTPS, by their hosts.
+    routes: Mapping[str, list[HttpRoute]]
+
+
+@dataclass(frozen=True)
+class Definition:
+    """The options of a middleware, an entry point or TLS, and the stack to which names in them refer first."""
+
+    options: Mapping[str, str]
+    stack: str
 
 
 class Catalog:
@@ -69,6 +76,7 @@ class Catalog:
         self._files: dict[str, _Definitions] = {}
         self._users: dict[str, Source] = {}
         self._reachable: dict[str, _Reachable] = {}
+        self._names: dict[str, str] = {}
         self._proxies: dict[str, str] = {}
 
     @classmethod
@@ -106,11 +114,14 @@ class Catalog:
     def set_reachable(self, service: Service) -> bool:
         """Take over whether a service can be asked, which only matters to routes with `auth`."""
         spec = service.spec
+        is_new = _put(self._names, service.id, spec.annotations.name.lower() or None)
         if not can_be_asked(spec):
-            return _put(self._reachable, service.id, None)
+            return _put(self._reachable, service.id, None) or is_new
         aliases = frozenset(alias.lower() for network in spec.task.networks for alias in network.aliases)
-        whole = (route for route in spec.routes if route.host and not route.path)
-        hosts = {route.host: (route.port, route.protocol) for route in whole if route.protocol not in BY_SERVER_NAME}
+        hosts: dict[str, list[HttpRoute]] = {}
+        for route in spec.routes:
+            if route.host and route.protocol not in BY_SERVER_NAME:
+                hosts.setdefault(route.host, []).append(route)
         return _put(self._reachable, service.id, _Reachable(Source.of(service.id, spec.annotations), aliases, hosts))
 
     def set_thing(self, thing: Secret | Config, removed: bool) -> bool:
@@ -137,18 +148,23 @@ class Catalog:
             return True
         return all(user.stack in stacks for stacks in self._teams if source.stack in stacks)
 
-    def in_file(self, user: Source, kind: str, name: str) -> Mapping[str, str] | None:
-        """The options of a definition in a config: of the user's own stack, or else the newest."""
+    def in_file(self, user: Source, kind: str, name: str) -> Definition | None:
+        """A definition in a config: of the user's own stack, or else the newest."""
         found = [one for one in self._files.values() if name in one.kinds.get(kind, ())]
         usable = [one for one in found if self._may_use(user, one.source)]
         best = max(usable, key=lambda one: (one.source.stack == user.stack, one.age, one.source.name), default=None)
-        return best.kinds[kind][name] if best is not None else None
+        return Definition(best.kinds[kind][name], best.source.stack) if best is not None else None
 
-    def in_labels(self, user: Source, kind: str, name: str) -> Mapping[str, str]:
-        """The options of a middleware: the service's own, or else its stack's, or else the swarm's. Raises BadValue."""
+    def entry_points(self, user: Source) -> list[str]:
+        """The names of those that configs define."""
+        usable = (one for one in self._files.values() if self._may_use(user, one.source))
+        return sorted({name for one in usable for name in one.kinds.get("entry point", ())})
+
+    def in_labels(self, user: Source, kind: str, name: str) -> Definition:
+        """A middleware: the service's own, or else its stack's, or else the swarm's. Raises BadValue."""
         own = self._labels.get(user.id)
         if own is not None and name in own.kinds.get(kind, ()):
-            return own.kinds[kind][name]
+            return Definition(own.kinds[kind][name], user.stack)
         found = [one for one in self._labels.values() if name in one.kinds.get(kind, ())]
         usable = [one for one in found if self._may_use(user, one.source)]
         nearest = [one for one in usable if user.stack and one.source.stack == user.stack] or usable
@@ -159,34 +175,34 @@ class Catalog:
         if any(one.kinds[kind][name] != options for one in nearest):
             services = ", ".join(sorted(one.source.name for one in nearest)[:5])
             raise BadValue(name, f"the services {services} define this middleware differently")
-        return options
+        stacks = {one.source.stack for one in nearest}
+        return Definition(options, stacks.pop() if len(stacks) == 1 else "")
 
-    def users_secret(self, user: Source, name: str) -> str:
-        """The secret that stands for a file of users with this name. Raises BadValue."""
+    def users_secret(self, user: Source, name: str, stack: str) -> str:
+        """The secret that stands for a file of users with this name in a middleware of `stack`. Raises BadValue."""
         usable = {one.name for one in self._users.values() if self._may_use(user, one)}
-        for candidate in (f"{user.stack}_{name}", name):
+        for candidate in (f"{stack}_{name}", name):
             if candidate in usable:
                 return candidate
         raise BadValue(name, f"usersFile needs a secret of this name with the label {PURPOSE}={USERS}")
 
-    def locate(self, user: Source, auth: RouteStep.Auth) -> None:
-        """Fill in where the URL leads: to a service by its name or alias, or by its route's host. Raises BadValue."""
-        url = urlsplit(auth.url)
-        host, secure = (url.hostname or "").removeprefix("tasks."), url.scheme == "https"
+    def service_called(self, user: Source, name: str, stack: str) -> Source | None:
+        """The service that can be asked under this name, as `stack` means it. Raises BadValue if there are several."""
         there = [one for one in self._reachable.values() if self._may_use(user, one.source)]
-        found = (
-            [one for one in there if one.source.stack == user.stack and host in one.aliases]
-            or [one for one in there if one.source.name.lower() == host]
-            or [one for one in there if host in one.aliases or host in one.hosts]
-        )
+        found = [one for one in there if one.source.stack == stack and name in one.aliases] or [
+            one for one in there if one.source.name.lower() == name
+        ]
+        # If its own service is only out of reach, a stack does not mean another one's.
+        if not found and f"{stack}_{name}".lower() not in self._names.values():
+            found = [one for one in there if name in one.aliases and one.source.id != user.id]
         if len(found) > 1:
-            raise BadValue(host, f"it stands for the services {', '.join(sorted(one.source.name for one in found))}")
-        if not found:
-            raise BadValue(host, "no such service can be asked: it needs a route, if only @auth, and must not sleep")
-        usual = url.port or (443 if secure else USUAL_PORT), HttpRoute.PROTOCOL_HTTPS if secure else None
-        port, protocol = found[0].hosts.get(host, usual)
-        auth.service_id, auth.port = found[0].source.id, port or USUAL_PORT
-        auth.protocol = protocol or HttpRoute.PROTOCOL_HTTP
+            raise BadValue(name, f"it stands for the services {', '.join(sorted(one.source.name for one in found))}")
+        return found[0].source if found else None
+
+    def routes_at(self, user: Source, host: str) -> list[tuple[Source, HttpRoute]]:
+        """The routes for just this host of the services that can be asked."""
+        there = (one for one in self._reachable.values() if host in one.routes and self._may_use(user, one.source))
+        return [(one.source, route) for one in there for route in one.routes[host]]
 
 
 def can_be_asked(spec: ServiceSpec) -> bool:

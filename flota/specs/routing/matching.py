@@ -49,6 +49,11 @@ def has_host(pattern: str, host: str) -> bool:
     return pattern in ("", host, f"*.{host.partition('.')[2]}")
 
 
+def has_regex(route: HttpRoute) -> bool:
+    """Whether its rule has a regular expression."""
+    return any(RouteCondition.Kind.Name(one.kind).endswith("_REGEX") for one in route.router.conditions)
+
+
 def _beginning(route: HttpRoute) -> str:
     return f"{normal_path(route.path)}/"
 

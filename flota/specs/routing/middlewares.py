@@ -47,6 +47,8 @@ class Options:
         if len(kinds) != 1:
             raise BadValue(", ".join(sorted(kinds)), "a middleware has one type")
         self.kind = kinds.pop()
+        if said.get(self.kind, "").lower() not in ("", "true"):
+            raise BadValue(said[self.kind][:100], f"{self.kind} is switched off, so Traefik drops its routers")
         self.left = {key.partition(".")[2]: value for key, value in said.items() if "." in key}
         self._behind_proxy = behind_proxy
 
@@ -55,8 +57,11 @@ class Options:
         return self.left.pop(key, "")
 
     def flag(self, key: str) -> bool:
-        """False if it is not given."""
-        return is_true(self.text(key))
+        """False if it is not given. Raises BadValue."""
+        text = self.text(key)
+        if not is_true(text) and text.lower() not in ("", "0", "f", "false"):
+            raise BadValue(text[:100], f"{key} needs true or false")
+        return is_true(text)
 
     def number(self, key: str, most: int = (1 << 31) - 1) -> int:
         """0 if it is not given. Raises BadValue."""
@@ -214,7 +219,7 @@ def _replace_path_regex(options: Options) -> Iterator[RouteStep]:
 
 
 def _strip(options: Options) -> Iterator[RouteStep]:
-    options.text("forceslash")
+    options.flag("forceslash")
     if options.kind == "stripprefix":
         patterns = [literal(normal_escapes(prefix)) for prefix in options.items("prefixes", needed=True)]
     else:

@@ -6,16 +6,18 @@ What cannot be looked up or honoured closes the route: it keeps matching its req
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from urllib.parse import urlsplit
 
 from flota.specs.errors import BadValue
 from flota.specs.routing.catalog import Catalog, Source
+from flota.specs.routing.matching import Request, has_regex, route_for
 from flota.specs.routing.middlewares import Options, steps_of
 from flota.specs.rules.routes import header_bytes
-from flota.specs.syntax.traefik import left_to
-from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, MOST_HEADER_BYTES, PURPOSE, title_of
+from flota.specs.syntax.traefik import is_true, left_to, routes_of_labels
+from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, MOST_HEADER_BYTES, PURPOSE, USUAL_PORT, title_of
 from flota.v1.objects_pb2 import Service
-from flota.v1.route_order import GUARDS, own_steps
+from flota.v1.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 
 # Entry points may have any name; these usually mean ports 80 and 443. A config of middlewares can name others.
@@ -51,6 +53,24 @@ def route_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catal
     return list(dict.fromkeys(lines))
 
 
+def label_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catalog) -> list[str]:
+    """What the service's labels say and its resolved `routes` do not."""
+    found = routes_of_labels(service.spec)
+    if catalog.proxy or not found.routes or any(route.HasField("router") for route in routes):
+        return [] if catalog.proxy else found.warnings
+    # Earlier releases dropped some guards when they made routes of labels.
+    lines = []
+    for labelled in found.routes:
+        _Resolver(labelled, Source.of(service.id, service.spec.annotations), catalog).run()
+        instead = route_for(Request(True, labelled.host, normal_path(labelled.path or "/")), routes)
+        if is_guarded(labelled) and instead is not None and not is_guarded(instead):
+            lines.append(
+                f"route {title_of(instead)} lacks the guard of router {labelled.router.name} in the labels: "
+                "deploy the service again, or remove these labels"
+            )
+    return list(dict.fromkeys(lines))
+
+
 def asks_a_service(routes: Iterable[HttpRoute]) -> bool:
     """Whether the resolved routes depend on which services can be asked."""
     return any(one.resolution.closed or any(step.HasField("auth") for step in one.resolution.steps) for one in routes)
@@ -64,8 +84,11 @@ class _Resolver:
         self._result: Resolution = route.resolution
         self._kind = "tcp" if route.protocol in BY_SERVER_NAME else "http"
         self._seen = 0
+        # A step's name → the stack that defines its middleware.
+        self._stacks: dict[str, str] = {}
 
-    def run(self) -> None:
+    def run(self, locate: bool = True) -> None:
+        """Without `locate` it stays open where the steps with `auth` lead."""
         route, result = self._route, self._result
         result.http = result.https = True
         try:
@@ -73,12 +96,45 @@ class _Resolver:
                 self._router()
             result.steps.extend(own_steps(route))
             for step in result.steps:
-                if step.HasField("auth"):
-                    self._catalog.locate(self._source, step.auth)
+                if step.HasField("auth") and locate:
+                    self._locate(step.auth, self._stacks.get(step.name, self._source.stack))
             self._check_size()
         except BadValue as error:
             result.closed = str(error)
             del result.steps[:]
+
+    def _locate(self, auth: RouteStep.Auth, stack: str) -> None:
+        """Fill in where the URL leads: to a service by its name in `stack`, or by its route. Raises BadValue."""
+        url = urlsplit(auth.url)
+        host, secure = url.hostname or "", url.scheme == "https"
+        if named := self._catalog.service_called(self._source, host.removeprefix("tasks."), stack):
+            auth.service_id, auth.port = named.id, url.port or (443 if secure else USUAL_PORT)
+            auth.protocol = HttpRoute.PROTOCOL_HTTPS if secure else HttpRoute.PROTOCOL_HTTP
+            return
+        source, route = self._route_to(Request(secure, host, normal_path(url.path or "/"), url.query))
+        steps = route.resolution.steps
+        # Many programs answer 200 for any path, which would admit everybody.
+        if (source.id == self._source.id and not route.path) or any(one.auth.url == auth.url for one in steps):
+            raise BadValue(auth.url, f"it leads to {source.name}, which it is to guard")
+        changes = route.redirect or any(one.HasField("strip") or one.HasField("rewrite") for one in steps)
+        if changes or route.resolution.closed:
+            raise BadValue(auth.url, f"its route is closed or changes the path: write http://{source.name}:PORT/PATH")
+        auth.service_id, auth.port, auth.protocol = source.id, route.port or USUAL_PORT, route.protocol
+
+    def _route_to(self, request: Request) -> tuple[Source, HttpRoute]:
+        """The resolved route that a request would take, and its service. Raises BadValue."""
+        found = []
+        for source, stored in self._catalog.routes_at(self._source, request.host):
+            # Users' expressions may take any time, which a manager does not have.
+            if request.path.startswith(normal_path(stored.path)) and not has_regex(stored):
+                route = HttpRoute.FromString(stored.SerializeToString())
+                _Resolver(route, source, self._catalog).run(locate=False)
+                found.append((source, route))
+        chosen = route_for(request, (route for _, route in found))
+        if chosen is None:
+            allowed = "no such service can be asked: it needs a route, if only @auth, and must not sleep"
+            raise BadValue(request.host, allowed)
+        return next(one for one in found if one[1] is chosen)
 
     def _check_size(self) -> None:
         all_headers = [step.headers for step in self._result.steps]
@@ -88,41 +144,56 @@ class _Resolver:
 
     def _router(self) -> None:
         router = self._route.router
-        first = self._entry_points()
+        entries = self._entry_points()
         if router.closed:
             raise _Closed(router.closed)
         if self._result.https and self._route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH:
-            self._tls_options(router.tls_options)
-        for reference in (*first, *router.middlewares):
+            inherited = {said["http.tls.options"] for said in entries if said.get("http.tls.options")}
+            for reference in [router.tls_options] if router.tls_options else sorted(inherited) or [""]:
+                self._tls_options(reference)
+        if self._result.http and any(key.startswith("http.redirections.") for said in entries for key in said):
+            self._result.steps.add(to_https=True)
+        first = [one for said in entries for one in said.get("http.middlewares", "").replace(",", " ").split()]
+        for reference in (*dict.fromkeys(first), *router.middlewares):
             self._middleware(reference, "", 0)
         if self._kind == "tcp" and any(not step.HasField("allow") for step in self._result.steps):
             raise _Closed("a TCP router can only have ipAllowList")
 
-    def _entry_points(self) -> list[str]:
-        """Set the ports; returns the middlewares of the entry points. As is usual, port 443 has TLS for all routers."""
+    def _in_file(self, kind: str, name: str) -> Mapping[str, str] | None:
+        found = self._catalog.in_file(self._source, kind, name)
+        return found.options if found is not None else None
+
+    def _default_entry_points(self) -> list[str]:
+        """Those of a router that names none: all, unless a config marks some with `asDefault`."""
+        names = self._catalog.entry_points(self._source)
+        marked = [name for name in names if is_true((self._in_file("entry point", name) or {}).get("asdefault", ""))]
+        return marked or list(dict.fromkeys(("web", "websecure", *names)))
+
+    def _entry_points(self) -> list[Mapping[str, str]]:
+        """Set the ports; returns the options of the entry points. As is usual, port 443 has TLS for all routers."""
         router, result = self._route.router, self._result
         ports: dict[str, int] = {}
-        middlewares: list[str] = []
-        for name in router.entry_points or ("web", "websecure"):
-            said = self._catalog.in_file(self._source, "entry point", name) or {}
+        entries = []
+        for name in router.entry_points or self._default_entry_points():
+            said = self._in_file("entry point", name) or {}
             usual = ":80" if _HTTP.fullmatch(name) else ":443" if _HTTPS.fullmatch(name) else ""
             # One on a single address is not for everybody.
             address = re.fullmatch(r"(?:0\.0\.0\.0|\[::\])?:(80|443)(?:/tcp)?", said.get("address", usual))
             ports[name] = int(address[1]) if address else 0
-            middlewares += said.get("http.middlewares", "").replace(",", " ").split() if address else ()
+            entries += [said] if address else []
         others = ", ".join(name for name, port in ports.items() if not port)
         if not any(ports.values()):
             raise _Closed(f"its entry point {others} is not known as port 80 or 443")
-        if others:
+        if others and router.entry_points:
             result.notes.append(f"router {router.name} does not answer on its entry point {others}")
         result.http, result.https = 80 in ports.values() and not router.tls, 443 in ports.values()
         if not result.http and not result.https:
             result.notes.append(f"router {router.name} gets no request: it needs TLS, and has only port 80")
-        return list(dict.fromkeys(middlewares)) if self._kind == "http" else []
+        return entries if self._kind == "http" else []
 
     def _tls_options(self, reference: str) -> None:
         name = reference.partition("@")[0] or "default"
-        options = self._catalog.in_file(self._source, "tls", name)
+        options = self._in_file("tls", name)
         if options is None and name != "default":
             raise BadValue(f"tls.options={reference}", _NO_FILE)
         options = options or {}
@@ -156,14 +227,15 @@ class _Resolver:
         if found is None:
             raise BadValue(f"{name}@file", _NO_FILE)
         ignored: list[str] = []
+        self._stacks[reference] = found.stack
         try:
-            options = Options(found, bool(self._catalog.trusted_proxies))
+            options = Options(found.options, bool(self._catalog.trusted_proxies))
             chained = options.items("middlewares", needed=True) if options.kind == "chain" else []
             steps = [] if chained else steps_of(options, ignored)
             for step in steps:
                 step.name = reference
-                if step.password.users_secret:
-                    step.password.users_secret = self._catalog.users_secret(self._source, step.password.users_secret)
+                if file := step.password.users_secret:
+                    step.password.users_secret = self._catalog.users_secret(self._source, file, found.stack)
         except ValueError as error:
             raise _Closed(f"middleware {reference}: {error}") from None
         self._result.steps.extend(steps)

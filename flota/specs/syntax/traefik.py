@@ -33,6 +33,13 @@ _ROUTER_OPTION = re.compile(
 _SERVICE_OPTION = re.compile(
     r"loadbalancer\.(passhostheader|server\.(port|scheme)|sticky(\.cookie(\.(name|httponly))?)?)"
 )
+# Traefik knows these, and they keep nobody out.
+_OTHER_SERVICE_OPTION = re.compile(
+    r"(weighted|mirroring|failover|highestrandomweight|middlewares)\b.*|loadbalancer\.(server\.(url|weight|preservepath|tls)"
+    r"|(sticky|(passive)?healthcheck|responseforwarding|proxyprotocol)\..+|serverstransport|strategy|terminationdelay)"
+)
+# Traefik reads every label that begins so, and fails if the next word is no section.
+_MISTYPED = re.compile(r"traefik\.(http|tcp)(?!\.(routers|services|middlewares|serverstransports)\.)", re.IGNORECASE)
 _PROTOCOLS = {"http": HttpRoute.PROTOCOL_HTTP, "h2c": HttpRoute.PROTOCOL_H2C, "https": HttpRoute.PROTOCOL_HTTPS}
 _HOST_IN_RULE = re.compile(r"""Host(?:SNI)?\(\s*[`"']?([\w.*-]+)""", re.IGNORECASE)
 _PATHS = (RouteCondition.KIND_PATH, RouteCondition.KIND_PATH_PREFIX)
@@ -103,12 +110,16 @@ def follow_labels(asked: ServiceSpec, stored: ServiceSpec, proxy: str = "") -> l
 
 
 def sections(labels: Mapping[str, str], protocol: str, kind: str) -> Sections:
-    """The `routers`, `services` or `middlewares` of `http` or `tcp`. Only their names keep capital letters."""
+    """The `routers`, `services` or `middlewares` of `http` or `tcp`. Only their names keep capital letters.
+
+    As in Traefik, names that differ only in case are one, with the spelling of the first label.
+    """
     found: Sections = {}
+    names: dict[str, str] = {}
     for key, value in sorted(labels.items()):
         parts = _SECTION.fullmatch(key)
         if parts and (parts[1].lower(), parts[2].lower()) == (protocol, kind):
-            found.setdefault(parts[3], {})[parts[4].lower()] = value
+            found.setdefault(names.setdefault(parts[3].lower(), parts[3]), {})[parts[4].lower()] = value
     return found
 
 
@@ -134,16 +145,16 @@ def read_labels(labels: Mapping[str, str], usual_port: int = 0) -> Labels:
     if not is_enabled(labels):
         return found
     ignored = [key for key in sorted(labels) if not _NO_EFFECT.fullmatch(key) and not _SECTION.fullmatch(key)]
+    # Traefik drops all labels of a service for one that it does not know: it may be a mistyped guard.
+    unknown = next(_unknown(labels), "")
     routes: list[HttpRoute] = []
     for protocol in ("http", "tcp"):
         routers, services = sections(labels, protocol, "routers"), sections(labels, protocol, "services")
         ignored += _other_options(protocol, "services", services, _SERVICE_OPTION)
-        # Traefik drops all labels of a service for one that it does not know: it may be a mistyped guard.
-        unknown = next(_other_options(protocol, "routers", routers, _ROUTER_OPTION), "")
         for name, options in routers.items():
             base = _base(name, options, services, protocol, usual_port)
             if unknown:
-                base.router.closed = f"the label {unknown} is not known"
+                base.router.closed = f"the label {unknown[:300]} is not known"
             routes += _alternatives(base, options.get("rule", ""), labels, found.warnings)
     # Of equal routers Traefik takes any; all but one would be refused as the same route.
     unique: dict[object, HttpRoute] = {}
@@ -162,6 +173,14 @@ def _for_traefik(labels: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in labels.items() if key[:8].lower() == "traefik."}
 
 
+def _unknown(labels: Mapping[str, str]) -> Iterator[str]:
+    yield from (key for key in sorted(labels) if _MISTYPED.match(key))
+    known = re.compile(f"{_SERVICE_OPTION.pattern}|{_OTHER_SERVICE_OPTION.pattern}")
+    for protocol in ("http", "tcp"):
+        yield from _other_options(protocol, "routers", sections(labels, protocol, "routers"), _ROUTER_OPTION)
+        yield from _other_options(protocol, "services", sections(labels, protocol, "services"), known)
+
+
 def _other_options(protocol: str, kind: str, found: Sections, known: re.Pattern[str]) -> Iterator[str]:
     for name, options in found.items():
         yield from (f"traefik.{protocol}.{kind}.{name}.{key}" for key in options if not known.fullmatch(key))
@@ -173,7 +192,8 @@ def _base(name: str, options: Mapping[str, str], services: Sections, protocol: s
     router = route.router
     router.name = name[:200]
     router.priority = len(options.get("rule", "").encode())
-    router.tls = is_true(options.get("tls", "")) or any(key.startswith("tls.") for key in options)
+    # A label `tls` without a value switches it on.
+    router.tls = is_true(options.get("tls", "false") or "true") or any(key.startswith("tls.") for key in options)
     if protocol == "tcp":
         passes = is_true(options.get("tls.passthrough", ""))
         route.protocol = HttpRoute.PROTOCOL_PASSTHROUGH if passes else HttpRoute.PROTOCOL_TCP

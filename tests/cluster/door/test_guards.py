@@ -105,7 +105,8 @@ def test_single_sign_on(front: Door, program: int) -> None:
 
 
 def test_trusted_proxies_name_the_client_and_others_cannot(front: Door, program: int) -> None:
-    app = service("app", "a.test,allow=203.0.113.0/24", "x.tls.test", port=program)
+    near = "near.test,allow=127.0.0.2,allow=10.0.0.0/8"
+    app = service("app", "a.test,allow=203.0.113.0/24", near, "x.tls.test", port=program)
     front.serve(state_of([app]))
     front.serve(state_of([app], trusted=["127.0.0.2", "10.0.0.0/8"]))
     for said, source, status in (
@@ -118,6 +119,9 @@ def test_trusted_proxies_name_the_client_and_others_cannot(front: Door, program:
         answer = front.ask("a.test", source=source, x_forwarded_for=said)
         assert answer.status == status, said
         assert status != 200 or answer.seen["x-real-ip"] == "203.0.113.9"
+    for said, status in (("10.0.0.7", 200), ("unknown", 403), ("[2001:db8::1]:4000, 10.0.0.7", 403)):
+        assert front.ask("near.test", source="127.0.0.2", x_forwarded_for=said).status == status, said
+    assert front.ask("near.test", source="127.0.0.2").status == 200
     assert front.ask("x.tls.test", x_forwarded_proto="https").status == 308
     assert front.ask("x.tls.test", source="127.0.0.2", x_forwarded_proto="https").seen["x-forwarded-port"] == "443"
     first = b"PROXY TCP4 203.0.113.9 127.0.0.1 4000 443\r\n"
@@ -140,6 +144,10 @@ def test_redirects_rewrites_compression_and_cross_origin_requests(front: Door, p
         f"{R}moved.middlewares": "strip,add",
         f"{M}strip.stripprefix.prefixes": "/old",
         f"{M}add.addprefix.prefix": "/new",
+        f"{R}all.rule": "Host(`all.test`)",
+        f"{R}all.middlewares": "all",
+        f"{M}all.replacepathregex.regex": "/v(\\d)",
+        f"{M}all.replacepathregex.replacement": "/$1",
     }
     front.serve(state_of([service("app", *routes, "a.test,compress", labels=labels, port=program)]))
     moved = front.ask("www.a.test/x?y=1")
@@ -150,6 +158,8 @@ def test_redirects_rewrites_compression_and_cross_origin_requests(front: Door, p
     targets = [front.ask(f"moved.test{path}").seen["target"] for path in ("/old", "/old/", "/old/x", "/")]
     assert targets == ["/new", "/new/", "/new/x", "/new/"]
     assert front.ask("moved.test/old../x").status == 400
+    assert front.ask("all.test/x/v1/y").seen["target"] == "/x/1/y"
+    assert front.ask("all.test/v1/v2").status == 400, "Traefik would replace both"
     assert b'"target"' in gzip.decompress(front.ask("a.test", accept_encoding="gzip").body)
     for origin, allowed in (("https://x.test", "https://x.test"), ("https://y.test", None)):
         answer = front.ask("cors.test", "OPTIONS", origin=origin, access_control_request_method="PUT")

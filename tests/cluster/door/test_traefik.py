@@ -184,6 +184,30 @@ def test_who_gets_in_and_where_requests_lead(front: Door, tmp_path: Path) -> Non
     assert all(counts[status] > 5 for status in ("200", "302", "401", "403", "404")), counts
 
 
+def test_mistyped_labels_let_in_nobody_whom_traefik_keeps_out(front: Door, program: int, tmp_path: Path) -> None:
+    mistakes = (
+        ("routers.{name}.middlewares", "{name}"),
+        ("routers.{NAME}.middlewares", "{name}"),
+        ("router.{name}.middlewares", "{name}"),
+        ("routers.{name}.tls", ""),
+        ("services.{name}.loadbalancer.port", "80"),
+    )
+    labels = {}
+    for number, (key, value) in enumerate(mistakes):
+        said = {
+            "routers.{name}.rule": "Host(`{name}.test`)",
+            "services.{name}.loadbalancer.server.port": str(program),
+            "middlewares.{name}.ipallowlist.sourcerange": "10.0.0.0/8",
+            key: value,
+        }
+        names = {"name": f"s{number}", "NAME": f"S{number}"}
+        labels[f"s{number}"] = {f"traefik.http.{k.format(**names)}": v.format(**names) for k, v in said.items()}
+    front.serve(state_of(service(name, labels=said) for name, said in labels.items()))
+    with traefik(tmp_path, labels, file_of([])) as real:
+        statuses = [(front.ask(f"{name}.test").status, real.ask(f"{name}.test").status) for name in labels]
+    assert statuses == [(403, 403), (403, 403), (403, 404), (308, 404), (403, 404)]
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("haproxy", ["haproxy"], indirect=True)
 @pytest.mark.parametrize("first", range(0, 2000, SETS_AT_ONCE))

@@ -11,7 +11,7 @@ from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.definitions import read_file
 from flota.specs.routing.matching import Request, route_for
-from flota.specs.routing.resolving import resolve, route_warnings
+from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.rules.routes import check_routes
 from flota.specs.syntax.routes import parse_route
 from flota.specs.syntax.traefik import follow_labels, read_labels, routes_of_labels
@@ -81,6 +81,10 @@ def test_the_port_scheme_and_cookie_of_the_service() -> None:
         ([f"{R}r.rule=Host(`a.b`"], "it breaks off"),
         ([f"{R}r.rule=Host(`a.b`) && PathRegexp(`(?=a)`)"], "such a group"),
         ([f"{R}r.middleware=typo"], "routers.r.middleware is not known"),
+        (["traefik.http.router.r.middlewares=g"], "router.r.middlewares is not known"),
+        ([f"{S}r.loadbalancer.port=81"], "loadbalancer.port is not known"),
+        ([f"{R}r.middlewares=g", f"{M}g.headers.sslredirect=yes"], "sslredirect needs true or false"),
+        ([f"{R}r.middlewares=g", f"{M}g.compress=false"], "compress is switched off"),
         ([f"{R}r.entrypoints=vpn"], "entry point vpn"),
         ([f"{R}r.tls.options=devices@file"], "tls.options=devices@file.*no config"),
         ([f"{R}r.service=api@internal"], "a part of Traefik itself"),
@@ -173,6 +177,54 @@ def test_a_file_has_middlewares_tls_options_and_entry_points() -> None:
     assert "client certificates" in route.resolution.closed
     toml = "[http.middlewares.all.rateLimit]\naverage = 6\nperiod = '1m'\n"
     assert resolved(labelled(*lines[:2]), file=toml)[0].resolution.steps[0].rate.per_second == 0.1
+
+
+def test_a_router_that_names_no_entry_point_has_those_of_the_file() -> None:
+    def route(entry_points: str) -> HttpRoute:
+        return resolved(labelled(RULE), file=YAML.replace('public: {address: ":443"}', entry_points))[0]
+
+    assert steps(route('public: {address: ":443", http: {middlewares: [near@file]}}')) == ["allow"]
+    assert steps(route("web: {http: {redirections: {entryPoint: {to: websecure}}}}")) == ["to_https"]
+    assert "client certificates" in route("websecure: {http: {tls: {options: devices@file}}}").resolution.closed
+    assert "entry point vpn" in route('vpn: {address: ":8443", asDefault: true}').resolution.closed
+
+
+def in_stack(stack: str, key: str, *lines: str) -> Service:
+    made = labelled(f"{STACK}={stack}", *lines, name=f"{stack}_{key}")
+    made.spec.task.networks.add(aliases=[key])
+    return made
+
+
+def test_a_name_in_a_middleware_is_that_of_the_stack_that_defines_it() -> None:
+    app = in_stack("shop", "server", RULE, f"{R}r.middlewares=sso")
+    login = in_stack("sso", "server", f"{M}sso.forwardauth.address=http://server:9000/auth")
+    other = in_stack("blog", "server", f"{R}blog.rule=Host(`blog.b`)")
+    assert "no such service" in resolved(app, login, other)[0].resolution.closed
+    login.spec.routes.append(parse_route("@auth"))
+    assert resolved(app, login, other)[0].resolution.steps[0].auth.service_id == "sso_server"
+
+
+def test_the_url_of_a_login_service_leads_where_a_request_would() -> None:
+    app = labelled(RULE, f"{R}r.middlewares=sso", f"{M}sso.forwardauth.address=https://a.b/oauth2/auth")
+    lines = f"{R}l.rule=Host(`a.b`) && PathPrefix(`/oauth2/`)", f"{S}l.loadbalancer.server.port=4180"
+    [step] = resolved(app, labelled(*lines, name="login"))[0].resolution.steps
+    assert (step.auth.service_id, step.auth.port) == ("login", 4180)
+    assert "it leads to app, which it is to guard" in resolved(app)[0].resolution.closed
+    stripping = labelled(*lines, f"{R}l.middlewares=s", f"{M}s.stripprefix.prefixes=/oauth2", name="login")
+    assert "changes the path" in resolved(app, stripping)[0].resolution.closed
+
+
+def test_labels_that_routes_do_not_follow_are_named() -> None:
+    def warnings(app: Service) -> list[str]:
+        return label_warnings(app, resolved(app), Catalog.of([], [app], []))
+
+    assert "gives no route" in warnings(labelled("traefik.tcp.routers.db.rule=HostSNI(`*`)"))[0]
+    app = labelled(RULE, f"{R}admin.rule=Host(`a.b`) && PathPrefix(`/admin`)", f"{R}admin.middlewares=sso@file")
+    del app.spec.routes[:]
+    assert warnings(app) == []
+    # As an earlier release has stored it.
+    app.spec.routes.append(parse_route("a.b"))
+    assert "route a.b lacks the guard of router admin" in warnings(app)[0]
 
 
 @pytest.mark.parametrize("text", [b"", b"\xff", b"a: [", b"a: &a {b: *a}", b"http: {{ env }}", b"#" * 40_000])
