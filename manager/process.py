@@ -305,7 +305,7 @@ class Manager:
             Features(self.store, self._members, self._level_of, self.config.node_id),
             UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
             RootRotator(self.store),
-            CertificateLoop(self.store, self._clock),
+            CertificateLoop(self._operations, self.config.node_id),
             RoleManager(self.store, self.raft, self.config.node_id, self._dispatcher.knows_managers),
         ]
 

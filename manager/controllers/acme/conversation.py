@@ -45,9 +45,9 @@ def account_of(store: Store, settings: Settings) -> Secret | None:
     return next((one for one in accounts if one.spec.annotations.labels.get(records.KEY_ID, "") == key_id), None)
 
 
-async def obtain(store: Store, settings: Settings, host: str, replaces: str) -> bytes:
+async def obtain(secrets: records.Secrets, settings: Settings, host: str, replaces: str) -> bytes:
     """A new certificate with its chain and key. Raises Refused."""
-    job = _account_job(store, settings) | {
+    job = _account_job(secrets.store, settings) | {
         "host": host, "dns": bool(settings.dns_command), "profile": settings.profile, "replaces": replaces,
     }  # fmt: skip
     environment, presented = dict(settings.dns_environment), list[tuple[str, str]]()
@@ -57,13 +57,13 @@ async def obtain(store: Store, settings: Settings, host: str, replaces: str) -> 
                 if "certificate" in message:
                     return str(message["certificate"] + message["key"]).encode()
                 if "path" in message:
-                    await _publish(store, host, message["path"], message["answer"])
+                    await _publish(secrets, host, message["path"], message["answer"])
                 elif "record" in message:
                     presented.append((message["record"], message["answer"]))
                     if error := await dns_command.run(settings.dns_command, "present", *presented[-1], environment):
                         raise Refused(error)
                 else:
-                    await _note_account(store, settings, message)
+                    await _note_account(secrets, settings, message)
                     continue
                 go_on()
         raise Refused("the client ended without a word")
@@ -73,11 +73,11 @@ async def obtain(store: Store, settings: Settings, host: str, replaces: str) -> 
                 _log.warning("a record stays in DNS", record=record[0], reason=error)
 
 
-async def update_contact(store: Store, settings: Settings) -> None:
+async def update_contact(secrets: records.Secrets, settings: Settings) -> None:
     """Tell the server the account's e-mail address. Raises Refused."""
-    async with _client(_account_job(store, settings), _LIMIT) as (said, _):
+    async with _client(_account_job(secrets.store, settings), _LIMIT) as (said, _):
         async for message in said:
-            await _note_account(store, settings, message)
+            await _note_account(secrets, settings, message)
             if "contact" in message:
                 return
     raise Refused("the client ended without a word")
@@ -111,12 +111,12 @@ def _account_job(store: Store, settings: Settings) -> Message:
     }
 
 
-async def _note_account(store: Store, settings: Settings, message: Message) -> None:
+async def _note_account(secrets: records.Secrets, settings: Settings, message: Message) -> None:
     if "account_key" in message:
         key, labels = message["account_key"].encode(), {PURPOSE: ACCOUNT, records.KEY_ID: settings.eab_key_id}
-        await store.update(lambda tx: records.put(tx, None, records.ACCOUNT_NAME, key, labels))
-    elif (account := account_of(store, settings)) is not None:
-        await store.update(lambda tx: records.relabel(tx, account, {records.CONTACT: settings.contact}))
+        await secrets.put(None, records.ACCOUNT_NAME, key, labels)
+    elif (account := account_of(secrets.store, settings)) is not None:
+        await secrets.relabel(account, {records.CONTACT: settings.contact})
 
 
 @asynccontextmanager
@@ -158,11 +158,11 @@ async def _messages(lines: asyncio.StreamReader) -> AsyncIterator[Message]:
         raise Refused(f"the ACME client's answer cannot be read: {error}") from None
 
 
-async def _publish(store: Store, host: str, path: str, answer: str) -> None:
+async def _publish(secrets: records.Secrets, host: str, path: str, answer: str) -> None:
     """Have the front doors answer the challenge. The loop removes its secret."""
     content = f"{path} {answer}".encode()
-    await store.update(lambda tx: records.put(tx, None, "acme-challenge", content, {PURPOSE: CHALLENGE}))
-    await _until_answered(store, host, path, answer)
+    await secrets.put(None, "acme-challenge", content, {PURPOSE: CHALLENGE})
+    await _until_answered(secrets.store, host, path, answer)
 
 
 async def _until_answered(store: Store, host: str, path: str, answer: str) -> None:

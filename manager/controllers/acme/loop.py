@@ -6,7 +6,7 @@ to the ACME server's challenge. Each round reads the store and takes one step.
 
 import asyncio
 import datetime
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,7 +14,6 @@ from typing import Any
 
 import structlog
 
-from flota.manager.clock import Clock
 from flota.manager.controllers.acme import conversation, records
 from flota.manager.controllers.acme.conversation import Refused
 from flota.manager.controllers.acme.facts import Facts, read
@@ -22,9 +21,12 @@ from flota.manager.controllers.acme.internal_ca import Authority, is_internal
 from flota.manager.controllers.acme.plan import Failure, due_times, hosts_of, is_hasty, next_check, plan, time_in_window
 from flota.manager.controllers.acme.records import Stored, secrets_for
 from flota.manager.controllers.acme.settings import Settings, settings_of
-from flota.manager.store import Store, Transaction, WatchClosed
+from flota.manager.operations import Operations
+from flota.manager.store import WatchClosed
+from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
 from flota.rpc.errors import InvalidArgument
+from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.front_door import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.v1.objects_pb2 import Cluster
 
@@ -79,9 +81,9 @@ class CertificateLoop:
 
     name = "acme"
 
-    def __init__(self, store: Store, clock: Clock) -> None:
-        self._store = store
-        self._clock = clock
+    def __init__(self, operations: Operations, node_id: str) -> None:
+        self._store, self._clock = operations.store, operations.clock
+        self._secrets = records.Secrets(operations, Caller(Kind.CALLER_MANAGER, node_id=node_id))
         # By the secrets' contents.
         self._facts: dict[bytes, Facts | None] = {}
         # When to ask for advice again, by the certificates' ARI ids. A new leader asks at once.
@@ -148,16 +150,16 @@ class CertificateLoop:
 
     async def _tidy(self, view: _View) -> bool:
         """Bring the store's records up to date; whether anything was written."""
-        steps: list[Callable[[Transaction], None]] = []
+        steps: list[Callable[[], Awaitable[None]]] = []
         for one in view.certificates:
             if one.is_managed and not one.facts.is_internal and not one.label(records.SOURCE):
                 labels = {records.SOURCE: _presumed_source(one.facts, view.settings)}
-                steps.append(partial(records.relabel, secret=one.secret, labels=labels))
+                steps.append(partial(self._secrets.relabel, one.secret, labels))
         # Which certificates are obsolete depends on their sources.
         obsolete = [] if steps else [one.secret for one in _obsolete(view)]
         waste = (*secrets_for(self._store, CHALLENGE), *obsolete)
         if unused := [one for one in waste if not self._store.services.by("secret", one.id)]:
-            steps.append(partial(records.remove, secrets=unused))
+            steps.append(partial(self._secrets.remove, unused))
         due = {
             host for host, at in due_times(view.public, view.good(internal=False), view.now).items() if at <= view.now
         }
@@ -167,15 +169,15 @@ class CertificateLoop:
         }
         if failures.keys() != view.cluster.certificate_retries.keys():
             digest = view.settings.digest if view.settings else ""
-            steps.append(partial(records.set_failures, failures=failures, digest=digest))
+            steps.append(partial(self._store.update, partial(records.set_failures, failures=failures, digest=digest)))
         troubles = {host: last.why for host in due if (last := failures.get(host) or failures.get(_SERVER))}
         steps += [
-            partial(records.tell, service_id=service.id, troubles=troubles)
+            partial(self._store.update, partial(records.tell, service_id=service.id, troubles=troubles))
             for service in self._store.services
             if (troubles or service.certificate_troubles) and records.misinformed(service, troubles)
         ]
         for step in steps:
-            await self._store.update(step)
+            await step()
         return bool(steps)
 
     async def _sign(self, host: str, view: _View) -> None:
@@ -185,7 +187,7 @@ class CertificateLoop:
             authority = await asyncio.to_thread(Authority.make, view.cluster.spec.internal_domains, moment)
             former = next(iter(secrets_for(self._store, AUTHORITY)), None)
             content = authority.certificate + authority.key
-            await self._store.update(lambda tx: records.put(tx, former, "internal-ca", content, {PURPOSE: AUTHORITY}))
+            await self._secrets.put(former, "internal-ca", content, {PURPOSE: AUTHORITY})
         await self._store.update(partial(records.show_root, root=authority.certificate))
         await self._keep(host, await asyncio.to_thread(authority.issue, host, moment), "internal", view)
         _log.info("signed a certificate for an internal host", host=host)
@@ -193,7 +195,7 @@ class CertificateLoop:
     async def _keep(self, host: str, pem: bytes, source: str, view: _View) -> None:
         former, name = view.managed(host), records.certificate_name(host)
         labels = {PURPOSE: CERTIFICATE, records.SOURCE: source, records.OBTAINED: str(int(self._clock.now()))}
-        await self._store.update(lambda tx: records.put(tx, former.secret if former else None, name, pem, labels))
+        await self._secrets.put(former.secret if former else None, name, pem, labels)
 
     def _next_job(self, view: _View, settings: Settings) -> tuple[float | None, Coroutine[Any, Any, None] | None]:
         """What is to be done at the ACME server now; or else when to look again, if ever."""
@@ -249,7 +251,7 @@ class CertificateLoop:
         renewed = former if former is not None and former.label(records.SOURCE) == settings.source else None
         life = renewed.facts.life if renewed else 0.0
         try:
-            pem = await conversation.obtain(self._store, settings, host, renewed.facts.ari_id if renewed else "")
+            pem = await conversation.obtain(self._secrets, settings, host, renewed.facts.ari_id if renewed else "")
             facts = await asyncio.to_thread(_read, pem)
             if facts is None or host not in facts.names:
                 raise Refused("the server has sent no certificate for this host and key")
@@ -267,7 +269,7 @@ class CertificateLoop:
 
     async def _update_contact(self, view: _View, settings: Settings) -> None:
         try:
-            await conversation.update_contact(self._store, settings)
+            await conversation.update_contact(self._secrets, settings)
         except Refused as refused:
             await self._fail(_CONTACT, refused, view, settings)
         else:
@@ -282,7 +284,7 @@ class CertificateLoop:
             self._checks[ari_id] = next_check(self._clock.now(), answer["retry_after"])
             if window := answer.get("window"):
                 labels = {records.ADVICE: f"{ari_id} {int(time_in_window(ari_id, *window))}"}
-                await self._store.update(partial(records.relabel, secret=one.secret, labels=labels))
+                await self._secrets.relabel(one.secret, labels)
 
     async def _fail(self, key: str, refused: Refused, view: _View, settings: Settings, life: float = 0.0) -> None:
         count = view.failures[key].count + 1 if key in view.failures else 1

@@ -4,16 +4,17 @@ The loop finds its secrets by their labels, never by name, and takes only names 
 secret can be mistaken for one of them.
 """
 
-import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from flota.manager.controllers.acme.facts import Facts
 from flota.manager.controllers.acme.plan import Failure
+from flota.manager.operations import Operation, Operations, managed_secrets
 from flota.manager.store import Store, Transaction
+from flota.rpc.auth.callers import Caller
 from flota.v1.front_door import PURPOSE
-from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import CertificateRetry, Cluster, Secret, Service
 
 # Of all secrets that the loop has made.
@@ -72,32 +73,46 @@ def certificate_name(host: str) -> str:
     return f"acme.{host}" if f"acme.{host}" != ACCOUNT_NAME else f"acme.{host}_host"
 
 
-def put(tx: Transaction, former: Secret | None, name: str, content: bytes, labels: Mapping[str, str]) -> None:
-    """Give `former` the content and labels; without one, make a secret of this name, or NAME_2 if that is taken."""
-    stored = tx.secrets.get(former.id) if former is not None else None
-    changed = Secret(id=new_id())
-    if stored is not None:
-        changed.CopyFrom(stored)
-    else:
-        names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
-        changed.spec.annotations.name = next(one for one in names if tx.secrets.by_name(one) is None)
-    changed.spec.annotations.labels.update({**labels, ISSUER: "acme"})
-    changed.spec.data = content
-    (tx.create if stored is None else tx.update)(changed)
+@dataclass(frozen=True)
+class Secrets:
+    """Writes the loop's secrets through `operations/`, in the name of the leader."""
 
+    operations: Operations
+    leader: Caller
 
-def relabel(tx: Transaction, secret: Secret, labels: Mapping[str, str]) -> None:
-    """Set these labels, if the secret still exists."""
-    stored = tx.secrets.get(secret.id)
-    if stored is not None and any(stored.spec.annotations.labels.get(key) != labels[key] for key in labels):
-        put(tx, stored, "", stored.spec.data, labels)
+    @property
+    def store(self) -> Store:
+        return self.operations.store
 
+    async def put(self, former: Secret | None, name: str, content: bytes, labels: Mapping[str, str]) -> None:
+        """Give `former` the content and labels; without one, make a secret of this name, or NAME_2 if that is taken."""
+        labels = {**labels, ISSUER: "acme"}
 
-def remove(tx: Transaction, secrets: Iterable[Secret]) -> None:
-    """Those that still exist, and that no service mounts."""
-    for secret in secrets:
-        if (stored := tx.secrets.get(secret.id)) is not None and not tx.services.by("secret", secret.id):
-            tx.remove(stored)
+        def change(tx: Transaction, op: Operation) -> None:
+            if former is not None and (stored := tx.secrets.get(former.id)) is not None:
+                managed_secrets.update(tx, op, stored, content, labels)
+            else:
+                managed_secrets.create(tx, op, name, content, labels)
+
+        await self._commit(change)
+
+    async def relabel(self, secret: Secret, labels: Mapping[str, str]) -> None:
+        """Set these labels, if the secret still exists."""
+
+        def change(tx: Transaction, op: Operation) -> None:
+            if (stored := tx.secrets.get(secret.id)) is not None:
+                managed_secrets.update(tx, op, stored, stored.spec.data, labels)
+
+        await self._commit(change)
+
+    async def remove(self, secrets: Iterable[Secret]) -> None:
+        """Those that still exist, and that no service mounts."""
+        for secret in secrets:
+            await self._commit(partial(managed_secrets.remove_if_unused, id=secret.id))
+
+    async def _commit(self, change: Callable[[Transaction, Operation], None]) -> None:
+        with self.operations.begin(self.leader) as op:
+            await op.commit(lambda tx: change(tx, op))
 
 
 def failures_of(cluster: Cluster, digest: str) -> dict[str, Failure]:

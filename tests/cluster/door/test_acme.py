@@ -12,6 +12,7 @@ import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import pytest
 from acme import client, messages
@@ -22,6 +23,7 @@ from josepy.jwk import JWKRSA
 from flota.manager.controllers.acme import records
 from flota.manager.controllers.acme.facts import Facts, read
 from flota.manager.controllers.acme.loop import CertificateLoop
+from flota.manager.operations import Operations
 from flota.manager.store import LocalProposer, Store
 from flota.v1.front_door import CERTIFICATE, EAB, PURPOSE
 from flota.v1.objects_pb2 import Cluster, Secret, Service
@@ -40,7 +42,7 @@ class Leader:
     def __init__(self) -> None:
         self.store, self.ahead = Store(), 0.0
         LocalProposer(self.store)
-        self.loop = CertificateLoop(self.store, self)
+        self.loop = self.new_loop()
 
     @classmethod
     async def of(cls, *hosts: str, internal: tuple[str, ...] = ()) -> "Leader":
@@ -50,6 +52,9 @@ class Leader:
             service.spec.routes.add(host=host)
         await leader.store.update(lambda tx: (tx.create(cluster), tx.create(service)))
         return leader
+
+    def new_loop(self) -> CertificateLoop:
+        return CertificateLoop(Operations(self.store, self, Random(1)), "m1")
 
     def now(self) -> float:
         return time.time() + self.ahead
@@ -124,7 +129,7 @@ async def test_renewals_follow_the_server_s_advice(tmp_path: Path) -> None:
 
         # Another leader, with an account that may not replace this certificate.
         await leader.store.update(lambda tx: tx.remove(tx.secrets.by_name("acme.account")))
-        leader.loop, leader.ahead = CertificateLoop(leader.store, leader), second.advised_at + 1 - time.time()
+        leader.loop, leader.ahead = leader.new_loop(), second.advised_at + 1 - time.time()
         await leader.loop._round()
         assert leader.certificate().ari_id != second.ari_id
         assert leader.troubles == {}
@@ -171,7 +176,7 @@ async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks_also_by_the_ne
         threading.Thread(target=server.serve_forever, daemon=True).start()
         await leader.configure(server_url=f"http://127.0.0.1:{server.server_port}/dir")
         await leader.settle()
-        leader.loop, leader.ahead = CertificateLoop(leader.store, leader), HOUR
+        leader.loop, leader.ahead = leader.new_loop(), HOUR
         assert await leader.settle() == pytest.approx(HOUR, abs=200)
         assert (server.asked, len(leader.troubles)) == (1, 2)
         leader.ahead = 2 * HOUR + 1

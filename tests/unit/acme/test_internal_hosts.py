@@ -1,9 +1,11 @@
 """Hosts in internal domains have certificates at all times, without anybody's doing."""
 
 from datetime import UTC, datetime
+from random import Random
 
 from flota.manager.controllers.acme.facts import Facts, read
 from flota.manager.controllers.acme.loop import CertificateLoop
+from flota.manager.operations import Operations
 from flota.manager.store import LocalProposer, Store
 from flota.v1.objects_pb2 import Cluster, Service
 
@@ -26,7 +28,7 @@ async def test_they_are_renewed_and_follow_the_domains() -> None:
     for host in ("shop.lan", "*.b.lan", "shop.example.com"):
         service.spec.routes.add(host=host)
     await store.update(lambda tx: (tx.create(cluster), tx.create(service)))
-    loop = CertificateLoop(store, clock)
+    loop = CertificateLoop(Operations(store, clock, Random(1)), "m1")
 
     async def certificates() -> dict[str, Facts]:
         while (wait := await loop._round()) == 0:

@@ -9,11 +9,13 @@ from google.protobuf import text_format
 from flota.manager.access import audit
 from flota.manager.access.owners import caller_of
 from flota.manager.access.users import Users
+from flota.manager.controllers.acme.records import Secrets
 from flota.manager.operations import files, networks, services
-from flota.rpc.auth.callers import LOCAL, set_caller
+from flota.rpc.auth.callers import LOCAL, Caller, set_caller
 from flota.rpc.errors import InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.specs.ownership import FINGERPRINT, HOOK, HOOK_SERVICE, HOOK_USER, SHARED, STACK
 from flota.v1.audit_pb2 import ListAuditRequest
+from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import ListFilters, ListSecretsRequest
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec
@@ -254,3 +256,16 @@ async def test_a_stored_login_is_used_for_its_own_registry_only(swarm):
     )
     assert (await swarm.do("ann", services.update_service, "web", same)).spec.task.container.registry_auth == "login"
     assert not (await swarm.do("ann", services.update_service, "web", other)).spec.task.container.registry_auth
+
+
+async def test_the_managers_own_secrets_are_audited_and_never_replace_a_users(swarm):
+    await swarm.secret("ben", named("acme.account"))
+    secrets = Secrets(swarm.operations, Caller(Kind.CALLER_MANAGER, node_id="m1"))
+    await secrets.put(None, "acme.account", b"key", {})
+    await secrets.remove([swarm.store.secrets.by_name("acme.account_2")])
+    assert [one.spec.data for one in swarm.store.secrets] == [b"A=b"]
+    records = (await swarm.audit.ListAudit(ListAuditRequest(), None)).records
+    assert [(one.call, one.subject) for one in records if one.who == "node m1"] == [
+        ("CreateSecret", "acme.account_2"),
+        ("RemoveSecret", "acme.account_2"),
+    ]

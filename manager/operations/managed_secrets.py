@@ -1,0 +1,39 @@
+"""Secrets that the managers make themselves, such as certificates. Unlike a user's, their content can be renewed."""
+
+import copy
+import itertools
+from collections.abc import Mapping
+
+from flota.manager.operations.operation import Operation
+from flota.manager.store import Transaction
+from flota.v1.ids import new_id
+from flota.v1.objects_pb2 import Secret
+
+
+def create(tx: Transaction, op: Operation, name: str, content: bytes, labels: Mapping[str, str]) -> None:
+    """Make a secret of this name, or NAME_2 if that is taken: a user's secret must never get the content."""
+    names = itertools.chain([name], (f"{name}_{number}" for number in itertools.count(2)))
+    secret = Secret(id=new_id())
+    secret.spec.annotations.name = next(one for one in names if tx.secrets.by_name(one) is None)
+    secret.spec.annotations.labels.update(labels)
+    secret.spec.data = content
+    op.record("CreateSecret", secret.spec.annotations.name)
+    tx.create(secret)
+
+
+def update(tx: Transaction, op: Operation, stored: Secret, content: bytes, labels: Mapping[str, str]) -> None:
+    """Give the secret this content and add the labels; nothing is written if it has them already."""
+    changed = copy.deepcopy(stored)
+    changed.spec.annotations.labels.update(labels)
+    changed.spec.data = content
+    if changed != stored:
+        op.record("UpdateSecret", stored.spec.annotations.name)
+        tx.update(changed)
+
+
+def remove_if_unused(tx: Transaction, op: Operation, id: str) -> None:
+    """Remove the secret, unless it is gone, or a service mounts it or is about to."""
+    stored = tx.secrets.get(id)
+    if stored is not None and not tx.services.by("secret", id) and not op.claims.is_held(id):
+        op.record("RemoveSecret", stored.spec.annotations.name)
+        tx.remove(stored)
