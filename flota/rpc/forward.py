@@ -151,6 +151,9 @@ def forwarding_handler(
         except FlotaError as error:
             await context.abort(error.code, str(error))
         except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.CANCELLED and not _was_answered(error):
+                # gRPC says so if the channel is closed between the end of the stream and the arrival of its status.
+                await context.abort(grpc.StatusCode.UNAVAILABLE, gone or DROPPED)
             await context.abort(error.code(), _words(error, gone))
         finally:
             if call is not None:

@@ -460,6 +460,24 @@ async def test_who_passed_a_change_on_and_got_no_answer_says_that_it_may_have_be
         await outer.stop(0)
 
 
+async def test_a_stream_whose_channel_is_closed_while_its_status_is_awaited_is_unavailable(tmp_path: Path) -> None:
+    class Breaking(control_pb2_grpc.ControlServicer):
+        async def Watch(self, request: Any, context: Any) -> Any:
+            yield await context.abort(grpc.StatusCode.CANCELLED, "Locally cancelled by application!")
+
+    inner, outer = local_server(tmp_path / "inner"), local_server(tmp_path / "outer")
+    control_pb2_grpc.add_ControlServicer_to_server(Breaking(), inner)
+    async with local_channel(f"unix://{tmp_path}/inner") as upstream:
+        outer.add_generic_rpc_handlers((ForwardedServices(service_paths("Control"), lambda: upstream, "it ended"),))
+        await inner.start()
+        await outer.start()
+        async with local_channel(f"unix://{tmp_path}/outer") as channel:
+            watching = control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest())
+            assert await status_of(watching.read()) == (grpc.StatusCode.UNAVAILABLE, "it ended")
+        await outer.stop(0)
+    await inner.stop(0)
+
+
 async def test_one_node_that_asks_without_end_is_held_and_no_other(
     cluster: Cluster, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
