@@ -8,12 +8,13 @@ from typing import TypeAlias
 
 from flota.manager.clock import seconds
 from flota.v1.objects_pb2 import Node
+from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 Availability: TypeAlias = "NodeAvailability.ValueType"
 
 # Seconds after a node's return in which another loss is one in a row.
-LOST_AGAIN_WITHIN = 600.0
+_LOST_AGAIN_WITHIN = 600.0
 # Seconds for which it is unsteady after the second loss in a row, and longer after each further one; and at most.
 _UNSTEADY, _LONGEST_UNSTEADY = 300.0, 1800.0
 
@@ -21,6 +22,19 @@ _UNSTEADY, _LONGEST_UNSTEADY = 300.0, 1800.0
 def availability(node: Node) -> Availability:
     """The availability that counts now."""
     return NodeAvailability.NODE_AVAILABILITY_DRAIN if node.description.shutting_down else node.spec.availability
+
+
+def set_spec(node: Node, spec: NodeSpec) -> None:
+    """Give the node a user's spec. A drain that begins while it is silent confirms that it is dead."""
+    if spec.availability != node.spec.availability:
+        node.status.drained_before = False
+    node.spec.CopyFrom(spec)
+
+
+def is_given_up(node: Node) -> bool:
+    """Whether a node that does not answer counts as dead: its machine shut down, or it was drained since."""
+    drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
+    return node.description.shutting_down or (drained and not node.status.drained_before)
 
 
 def is_restarting(node: Node) -> bool:
@@ -33,6 +47,11 @@ def steady_from(node: Node) -> float:
     if node.status.losses < 2:
         return 0.0
     return seconds(node.status.returned_at) + min((node.status.losses - 1) * _UNSTEADY, _LONGEST_UNSTEADY)
+
+
+def is_lost_again(node: Node, now: float) -> bool:
+    """Whether a loss of the node now is one more in a row."""
+    return now < max(seconds(node.status.returned_at) + _LOST_AGAIN_WITHIN, steady_from(node))
 
 
 def is_unsteady(node: Node, now: float) -> bool:

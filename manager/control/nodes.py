@@ -7,7 +7,7 @@ SwarmKit's manager/controlapi/node.go.
 from collections.abc import Iterable
 from typing import Any
 
-from flota.manager.availability import is_restarting
+from flota.manager.availability import is_restarting, set_spec
 from flota.manager.ca.service import refusing
 from flota.manager.control.base import ControlBase
 from flota.manager.operations.lookup import find, matching, name_of
@@ -74,7 +74,7 @@ class Nodes(ControlBase):
             if stored.spec != request.spec:
                 changed = Node()
                 changed.CopyFrom(stored)
-                changed.spec.CopyFrom(request.spec)
+                set_spec(changed, request.spec)
                 tx.update(changed)
             return stored.id
 

@@ -13,8 +13,8 @@ from typing import TypeAlias
 
 import structlog
 
-from flota.manager.availability import LOST_AGAIN_WITHIN
-from flota.manager.clock import Clock, seconds, timestamp
+from flota.manager.availability import is_lost_again
+from flota.manager.clock import Clock, timestamp
 from flota.manager.dispatcher import sanitizing
 from flota.manager.dispatcher.metrics import TRANSITIONS
 from flota.manager.dispatcher.presence import Loss
@@ -22,7 +22,7 @@ from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, 
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeStatus
-from flota.v1.types_pb2 import NodeState
+from flota.v1.types_pb2 import NodeAvailability, NodeState
 
 _log = structlog.get_logger("dispatcher")
 # Seconds between two transactions: a thousand workers that come back at once are some tens of them.
@@ -157,7 +157,7 @@ class NodeWriter:
         changed = Node()
         changed.CopyFrom(stored)
         if moves:
-            _move(changed.status, wish, self._clock.now())
+            _move(changed, wish, self._clock.now())
         if moves or has_times:
             _set_times(changed.status, wish)
         if description is not None:
@@ -179,10 +179,13 @@ class NodeWriter:
         return description
 
 
-def _move(status: NodeStatus, wish: Wish, now: float) -> None:
+def _move(node: Node, wish: Wish, now: float) -> None:
+    status = node.status
+    if NodeState.NODE_STATE_READY in (status.state, wish.state):
+        drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
+        status.drained_before = drained and wish.state != NodeState.NODE_STATE_READY
     if wish.is_loss:
-        in_a_row = now < seconds(status.returned_at) + LOST_AGAIN_WITHIN
-        status.losses = status.losses + 1 if in_a_row else 1
+        status.losses = status.losses + 1 if is_lost_again(node, now) else 1
         status.ClearField("returned_at")
     elif wish.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):
         status.returned_at.CopyFrom(timestamp(now))

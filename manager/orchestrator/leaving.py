@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from flota.manager.availability import availability
+from flota.manager.orchestrator.lost_nodes import is_away
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
 from flota.manager.store import ReadTables
@@ -42,6 +43,9 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
         return False
     if node.description.shutting_down:
         return starts_first(service) and any(True for _ in _other_nodes(node, tables))
+    if is_away(node):
+        # Its daemon is stopped, so the task cannot stop first.
+        return starts_first(service)
     return starts_first(service) or any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
 
 

@@ -304,7 +304,10 @@ class Orchestrator(WatchLoop):
         awaited = told and (task.moves or task.standby or task.on_trial or self._is_updating(task.service_id))
         # Whether it or its stand-in runs on depends on both.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
-        if ended or awaited or contested or old.desired_state != task.desired_state or old.evicted != task.evicted:
+        decided = (
+            old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
+        )
+        if ended or awaited or contested or decided:
             self._touch(task.service_id)
 
     def _is_contested(self, task: Task) -> bool:

@@ -8,12 +8,12 @@ returned.py. docs/failures.md has the times.
 import math
 from datetime import UTC, datetime
 
-from flota.manager.availability import availability, is_restarting
+from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.specs.service_tasks import is_job
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_set_aside
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.types_pb2 import NodeState, TaskState
 
 # Seconds of silence for tasks that often must not run twice: a single replica, and those of jobs (Swarm's time).
 # Others are lost when their node is DOWN.
@@ -38,12 +38,12 @@ def lost_after(service: Service, cluster: Cluster | None) -> float:
 def is_away(node: Node | None) -> bool:
     """Whether the node's containers may run on although it does not answer.
 
-    Not if it left the swarm or was drained: with that an operator says that its tasks shall go elsewhere.
+    Not if it left the swarm or was drained since: with that an operator says that its tasks shall go elsewhere.
     """
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return False
     silent = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
-    return (silent or is_restarting(node)) and availability(node) != NodeAvailability.NODE_AVAILABILITY_DRAIN
+    return (silent or is_restarting(node)) and not is_given_up(node)
 
 
 def may_run(task: Task) -> bool:
@@ -84,7 +84,8 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
         return f"flota on {name} is stopped or restarts: waiting for it until {_time(seconds(node.status.back_by))}"
     at = lost_at(service, node, cluster)
     if at == math.inf:
-        return f"{name} is silent: no stand-in until the node is drained or removed (lost-after is never)"
+        how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
+        return f"{name} is silent: no stand-in until the node is {how} (lost-after is never)"
     if task.desired_state > TaskState.TASK_STATE_COMPLETE:
         return f"{name} is silent: the task counts as stopped from {_time(at)}"
     return f"{name} is silent: the task counts as lost from {_time(at)}"

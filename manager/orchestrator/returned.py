@@ -6,21 +6,25 @@ has replaced runs on, and a job that has succeeded is complete. If a stand-in se
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_unsteady
+from flota.manager.availability import is_restarting, is_unsteady
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import short
+from flota.manager.orchestrator.leaving import is_moved, starts_first
 from flota.manager.orchestrator.lost_nodes import has_several_replicas
 from flota.manager.orchestrator.slots import Decision, World
-from flota.manager.orchestrator.tasks import is_gone, must_leave, wanted
+from flota.manager.orchestrator.tasks import is_gone, is_heard, must_leave, wanted
 from flota.specs.constraints import node_fits
 from flota.specs.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_set_aside, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
-# Seconds after a node's return at which a task counts as unchanged: workers of older releases report only changes.
-_REPORTED_WITHIN = 5.0
+# Seconds after a node's return at which a task counts as unchanged. Workers of release 0.1.0 report only changes.
+_REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
+_REPORTS_ONLY_CHANGES = "0.1.0"
+# Seconds between looks at a stand-in's node that is about to be READY or DOWN.
+_LOOK_AGAIN = 0.25
 # Seconds after the return of an unsteady node for which a stand-in that is starting is waited for.
 _STARTED_WITHIN = 30.0
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
@@ -71,8 +75,19 @@ def _settle(service: Service, task: Task, world: World, decision: Decision) -> l
             if other.status.state < TaskState.TASK_STATE_ASSIGNED and other.desired_state >= _RUNNING
         ]
     if must_leave(node) or not node_fits(task.spec.placement.constraints, node):
+        if _waits_to_be_moved(service, task, others, world):
+            return _resume(task, others, world, "runs on until it can be moved: its node is back")
         return [_release(task, world, "its node is back, but does not take the task any longer")]
     return _choose(service, task, node, others, world, decision)
+
+
+def _waits_to_be_moved(service: Service, task: Task, others: list[Task], world: World) -> bool:
+    """Whether a task that has to leave its node would still run there, had the node not been silent."""
+    if any(_serves(other, world) for other in others):
+        return False
+    if not starts_first(service) and any(other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others):
+        return False
+    return is_moved(service, wanted(task, task.set_aside.desired_state, world.now), world.tables)
 
 
 def _choose(
@@ -84,6 +99,9 @@ def _choose(
     serving = next((other for other in others if _serves(other, world)), None)
     if serving is not None:
         if why := _why_stand_in_stays(service, task, node, serving, world):
+            if _is_in_doubt(world.node(serving.node_id)):
+                decision.wake(world.now + _LOOK_AGAIN)
+                return []
             return [_release(task, world, f"{short(serving.id)} serves in its place and stays: {why}")]
     elif has_several_replicas(service) and is_unsteady(node, world.now) and any(map(_is_starting, others)):
         until = seconds(node.status.since) + _STARTED_WITHIN
@@ -96,7 +114,8 @@ def _choose(
 def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bool:
     if node.status.state != NodeState.NODE_STATE_READY:
         return False
-    at = seconds(node.status.since) + _REPORTED_WITHIN
+    is_old = node.description.engine.version == _REPORTS_ONLY_CHANGES
+    at = seconds(node.status.since) + (_CHANGES_WITHIN if is_old else _REPORTED_WITHIN)
     if _is_confirmed(task, node) or at <= world.now:
         return True
     decision.wake(at)
@@ -113,6 +132,11 @@ def _serves(task: Task, world: World) -> bool:
     return _is_healthy(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
 
 
+def _is_in_doubt(node: Node | None) -> bool:
+    """Whether the node may be dead although it is not DOWN yet: a new leader has not heard of it, say."""
+    return node is not None and not is_heard(node) and not is_restarting(node)
+
+
 def _is_healthy(task: Task) -> bool:
     return task.status.state == _RUNNING and not task.status.container.unhealthy
 
@@ -127,6 +151,9 @@ def _why_stand_in_stays(service: Service, task: Task, node: Node, stand_in: Task
         return "this one is not known to be ready"
     if is_outdated(service, task, node) and task.spec_version != stand_in.spec_version:
         return "it is newer"
+    if stand_in.meta.created_at.ToNanoseconds() < task.meta.created_at.ToNanoseconds():
+        # This task is a stand-in itself, and the original has returned before it.
+        return "it was there first"
     several = has_several_replicas(service)
     if is_job(service) or (not several and _writes_to_its_node(task)):
         return ""

@@ -32,6 +32,7 @@ from flota.manager.orchestrator.tasks import (
     Desired,
     has_no_room,
     is_gone,
+    is_heard,
     must_leave,
     new_task,
     serves,
@@ -163,7 +164,7 @@ def _serves_beside(slot: Slot, task: Task, world: World) -> bool:
 
 def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -> bool:
     """Have visitors sent to a task that was to take another's place, when that one is gone. True when there was one."""
-    alone = [task for task in slot.live if task.on_trial and not _serves_beside(slot, task, world)]
+    alone = [task for task in slot.live if task.on_trial and not task.standby and not _serves_beside(slot, task, world)]
     decision.groups += [Group(service.id, update=[trusted(task, world.now)]) for task in alone]
     if alone:
         # The task that is gone may need a successor, and the end of a trial is no event for the loop.
@@ -209,10 +210,10 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
     True when something was done here, so that the updater keeps its hands off until that is committed; and while the
     slot waits for a node that does not answer.
     """
+    if slot.key not in world.undecided and len(slot.live) == 1 and _is_settled(slot.live[0], world):
+        return False
     running = TaskState.TASK_STATE_COMPLETE if is_job(service) else TaskState.TASK_STATE_RUNNING
-    if end_trials(service, slot, world, decision):
-        return True
-    if slot.key in world.undecided:
+    if end_trials(service, slot, world, decision) or slot.key in world.undecided:
         return True
     busy = False
     for task in slot.live:
@@ -236,6 +237,14 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
             else:
                 decision.wake(at)
     return busy
+
+
+def _is_settled(task: Task, world: World) -> bool:
+    """Whether it runs and may stay, as nearly all tasks do: this spares a large service the other checks."""
+    if not serves(task) or task.on_trial or task.evicted:
+        return False
+    node = world.node(task.node_id)
+    return is_heard(node) and not must_leave(node)
 
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:

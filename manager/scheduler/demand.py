@@ -46,6 +46,8 @@ class Demand:
     devices: tuple[str, ...] = ()
     # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.
     despite_pressure: bool = False
+    # Unsteady nodes, if the task is to take the place of one that still runs.
+    avoided: frozenset[str] = frozenset()
 
     @classmethod
     def of(

@@ -184,6 +184,13 @@ FILTERS = (
         "no device {devices} on {n} nodes",
         _no_devices,
     ),
+    Filter(
+        "steady",
+        lambda demand, info, nodes: info.id not in demand.avoided,
+        "1 node was lost again and again",
+        "{n} nodes were lost again and again",
+        lambda demand, info, nodes: "it was lost again and again, and gets no tasks that run elsewhere for a while",
+    ),
 )
 
 

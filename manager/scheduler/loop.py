@@ -41,6 +41,7 @@ _TASKS_AT_ONCE = 5000
 _WANTED = TaskState.TASK_STATE_RUNNING
 # Seconds between looks at old failures.
 _FORGET_EVERY = 60.0
+_NONE = frozenset[str]()
 
 
 class Scheduler(WatchLoop):
@@ -105,7 +106,7 @@ class Scheduler(WatchLoop):
         asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._store)
         if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             known = self._stuck.pop(task.id, None)
-            if known is not None and known.status.state == state:
+            if known is not None and known.status.state == state and _has_time(known) == _has_time(task):
                 # Our own explanation came back, or what is wanted of it changed: neither finds it a node.
                 self._stuck[task.id] = task
             else:
@@ -158,7 +159,12 @@ class Scheduler(WatchLoop):
 
     # Decisions.
 
+    def _wake_at(self) -> float | None:
+        return self._nodes.next_steady
+
     def _is_due(self) -> bool:
+        # A node that has become steady is room.
+        self._nodes.unsteady(self._clock.now())
         if self._stuck and self._nodes.room != self._room_seen:
             self._waiting |= self._stuck
             self._stuck.clear()
@@ -187,7 +193,7 @@ class Scheduler(WatchLoop):
     def decide(self, tasks: Iterable[Task], now: float) -> Outcome:
         """Choose nodes; accounts for what it chose. Commits nothing."""
         outcome = Outcome()
-        groups: dict[tuple[str, int, tuple[str, ...]], Group] = {}
+        groups: dict[tuple[str, int, tuple[str, ...], frozenset[str]], Group] = {}
         cluster = self._store.cluster
         strategy = cluster.spec.strategy if cluster is not None else SPREAD
         by_id = {task.id: task for task in tasks}
@@ -207,7 +213,7 @@ class Scheduler(WatchLoop):
                 adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration")
                 self._placement.place_on(task.id, replace(demand, despite_pressure=adds_nothing), task.node_id, outcome)
                 continue
-            key = (task.service_id or task.id, task.spec_version.index, bound_volumes(task))
+            key = (task.service_id or task.id, task.spec_version.index, bound_volumes(task), self._avoided_by(task))
             group = groups.get(key)
             if group is None:
                 groups[key] = group = Group(self._demand_of(task, strategy), [])
@@ -230,7 +236,14 @@ class Scheduler(WatchLoop):
         return bool(attempt.placed)
 
     def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
-        return self._affinities.of(task, Demand.of(task, strategy, self._store.networks.get))
+        demand = self._affinities.of(task, Demand.of(task, strategy, self._store.networks.get))
+        return replace(demand, avoided=avoided) if (avoided := self._avoided_by(task)) else demand
+
+    def _avoided_by(self, task: Task) -> frozenset[str]:
+        """A healthy task does not give way to one on an unsteady node, unless it runs there itself."""
+        if task.node_id or not _has_time(task):
+            return _NONE
+        return frozenset(self._nodes.unsteady(self._clock.now()) - {task.former_node_id})
 
     # For tasks that are about to be created.
 
@@ -362,6 +375,11 @@ class Scheduler(WatchLoop):
                     _log.warning("cannot commit explanations", reason=str(error), tasks=len(pack))
                     return False
         return True
+
+
+def _has_time(task: Task) -> bool:
+    """Whether the task that it replaces runs on while it waits for a node."""
+    return task.standby or task.on_trial
 
 
 def _assign(task: Task, placed: Placed, now: Timestamp) -> None:

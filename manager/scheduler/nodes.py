@@ -144,8 +144,15 @@ class NodeSet:
 
     def unsteady(self, now: float) -> set[str]:
         """The nodes that were lost again and again a short while ago."""
-        self._steady_from = {node_id: at for node_id, at in self._steady_from.items() if at > now}
+        for node_id in [node_id for node_id, at in self._steady_from.items() if at <= now]:
+            del self._steady_from[node_id]
+            self.room += 1
         return set(self._steady_from)
+
+    @property
+    def next_steady(self) -> float | None:
+        """When the next node is steady again (wall seconds); it may be over."""
+        return min(self._steady_from.values(), default=None)
 
     def _note_set_aside(self, task_id: str, node_id: str, is_so: bool) -> None:
         there = self.set_aside.get(node_id)
@@ -366,6 +373,7 @@ def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
     return (
         info.ready
         and info.id not in nodes.set_aside
+        and info.id not in demand.avoided
         and (not demand.volumes or nodes.has_volumes(info.id, demand.volumes))
         and (not demand.constraints or node_fits(demand.constraints, info.node))
         and platform_fits(demand.platforms, info.node)

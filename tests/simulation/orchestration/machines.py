@@ -130,6 +130,8 @@ class Machine:
         self.stalled = False
         # Seconds that an image takes.
         self.pull = (0.01, 0.3)
+        # Seconds that a report takes.
+        self.report_delay = 0.0
         self.kernel = Kernel(self)
         # The tasks that its balancers lead to.
         self.balanced: set[str] = set()
@@ -297,6 +299,8 @@ class Machine:
 
     async def _report(self, term: Term, session_id: str, updates) -> None:
         async with asyncio.timeout(10.0):
+            if self.report_delay:
+                await asyncio.sleep(self.report_delay)
             await self._send()
             await term.update_status(self.id, session_id, updates)
             await self._receive()

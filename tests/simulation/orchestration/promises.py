@@ -6,6 +6,7 @@
    succeeded does not start again.
 4. Nothing is replaced for minutes while a daemon is away that said so.
 5. Traffic avoids a silent node within seconds, but not one whose daemon said that it stops.
+6. No decision waits for an event that never comes.
 
 To add one: a method `check_…` is called after every transaction, `watch_…` twice a second; `started` and `stopped`
 see every program. The rules about resources and addresses are those of rules.py, those about updates of
@@ -17,11 +18,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
+from random import Random
 from typing import TYPE_CHECKING
 
+from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
+from flota.manager.orchestrator.loop import decide
+from flota.manager.orchestrator.slots import World
 from flota.specs.service_tasks import is_job, place_of
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.types_pb2 import NodeAvailability, TaskState, UpdateConfig
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.update_rules import UpdateRules
 
@@ -35,6 +40,7 @@ _AVOIDED_WITHIN = 4.0
 # A leader that is new, or was cut off itself, gives nodes so long before traffic avoids them.
 _GRACE = 7.0
 _ANNOUNCED_FOR = 240.0
+_DECIDED_WITHIN = 3.0
 
 
 class Promises:
@@ -47,6 +53,12 @@ class Promises:
         # Tasks that may be stopped, and when each node was last seen drained.
         self._dispensable: set[str] = set()
         self._drained_at: dict[str, float] = {}
+        # When each node was last seen under a drain that began while it was not READY, and the drains in force.
+        self._given_up_at: dict[str, float] = {}
+        self._confirms_death: dict[str, bool] = {}
+        # What the orchestrator had to write at the last look, as ids and versions.
+        self._due: set[tuple[str, int]] = set()
+        self._decided_at = -math.inf
         self._update_rules = UpdateRules(world)
         self._broken: list[str] = []
         self._checks = [getattr(self, name) for name in dir(self) if name.startswith("check_")]
@@ -89,7 +101,7 @@ class Promises:
         if old.machine is new.machine:
             what = "a job that succeeded runs again" if old.succeeded else "two programs of a slot on one machine"
             self._break(what, new.task)
-        elif self._was_drained(old):
+        elif self._given_up_at.get(old.machine.id, -math.inf) >= old.task.meta.created_at.seconds:
             return
         elif old.machine.longest_silence(old.started) < lost_after(service) - 0.5:
             self._break("a stand-in starts before lost-after", new.task)
@@ -108,8 +120,12 @@ class Promises:
     def check_what_may_be_stopped(self) -> None:
         store = self._world.store
         for node in store.nodes:
-            if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
-                self._drained_at[node.id] = self._world.clock.now()
+            if node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
+                self._confirms_death.pop(node.id, None)
+                continue
+            self._drained_at[node.id] = self._world.clock.now()
+            if self._confirms_death.setdefault(node.id, node.status.state != NodeState.NODE_STATE_READY):
+                self._given_up_at[node.id] = self._world.clock.now()
         for task in store.tasks:
             if task.desired_state <= _COMPLETE:
                 self._dispensable.discard(task.id)
@@ -138,6 +154,26 @@ class Promises:
         self._broken += self._update_rules.broken()
 
     # Twice a second.
+
+    def watch_decisions(self) -> None:
+        """The orchestrator misses no event: what it would write now, it writes within seconds."""
+        world, now = self._world, self._world.clock.now()
+        if world.leader_since is None or now - world.leader_since < _GRACE:
+            self._due.clear()
+            return
+        if now < self._decided_at + _DECIDED_WITHIN:
+            return
+        self._decided_at = now
+        view = World(world.store, now, Random(0), world.leader_since, found_by=world.leader_since + LEADER_FOUND_WITHIN)
+        due = {
+            (thing.id, thing.meta.version.index)
+            for service in world.store.services
+            for group in decide(service.id, view).groups
+            for thing in group.update
+        }
+        for id, _ in due & self._due:
+            self._broken.append(f"the orchestrator has not written {id[:5]} for {_DECIDED_WITHIN:g} s")
+        self._due = due
 
     def watch_traffic(self) -> None:
         world = self._world

@@ -11,6 +11,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field
 from random import Random
 
+from flota.manager.availability import set_spec
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
 from flota.manager.store import Store, Transaction
@@ -18,7 +19,7 @@ from flota.manager.task_status import note_start
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import NodeSpec, ServiceSpec
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 from tests.simulation.orchestration.ledger import BY_LEADER, Ledger
@@ -309,7 +310,14 @@ class World:
 
     async def set_availability(self, node_id: str, to: "NodeAvailability.ValueType") -> None:
         """Activate, pause or drain a node."""
-        await self.change_node(node_id, lambda node: setattr(node.spec, "availability", to))
+
+        def change(node: Node) -> None:
+            spec = NodeSpec()
+            spec.CopyFrom(node.spec)
+            spec.availability = to
+            set_spec(node, spec)
+
+        await self.change_node(node_id, change)
 
     # Services, as the control API writes them.
 

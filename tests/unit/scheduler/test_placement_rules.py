@@ -62,10 +62,10 @@ class Cluster:
 # Filters.
 
 
-def test_the_filters_are_swarms_in_its_order_with_affinity_before_volumes_and_devices_last() -> None:
+def test_the_filters_are_swarms_in_its_order_with_affinity_before_volumes_and_our_own_last() -> None:
     assert [one.name for one in FILTERS] == [
         "ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity", "volumes",
-        "network devices",
+        "network devices", "steady",
     ]  # fmt: skip
 
 

@@ -1,0 +1,158 @@
+"""Silent nodes meet drains, updates and new leaders. The promises of promises.py hold in all stories."""
+
+import asyncio
+
+import pytest
+
+from flota.manager.availability import is_unsteady
+from flota.manager.control.tasks import shown_with_node
+from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
+from tests.simulation.orchestration.test_silence import another, away, seconds_to_stand_in, story
+from tests.simulation.orchestration.weather import Weather
+
+_ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE_AVAILABILITY_DRAIN
+
+
+@story(3)
+async def test_no_original_is_stopped_for_a_stand_in_that_a_new_leader_has_not_heard_of(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("single"))
+    [original] = world.programs(service_id)
+    original.machine.cut()
+    await asyncio.sleep(25)
+    world.stop_leader()
+    await world.runs(service_id)[1].machine.lose_power()
+    world.start_leader()
+    original.machine.set()
+    await asyncio.sleep(15)
+    assert world.programs(service_id) == [original]
+    assert original.task.id in original.machine.balanced
+
+
+@story(2)
+async def test_a_stand_in_that_was_lost_too_does_not_displace_the_task_with_the_data(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("db", volume=True))
+    [original] = world.programs(service_id)
+    original.machine.cut()
+    await asyncio.sleep(25)
+    other = another(world, original.machine)
+    other.cut()
+    await asyncio.sleep(25)
+    await away(0, original.machine)
+    await away(5, other)
+    await asyncio.sleep(10)
+    assert world.programs(service_id) == [original]
+
+
+@story(2)
+async def test_the_task_with_the_data_is_not_stopped_because_its_worker_reports_late(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("db", volume=True))
+    [original] = world.programs(service_id)
+    original.machine.report_delay = 8.0
+    await away(25, original.machine)
+    await asyncio.sleep(15)
+    assert world.programs(service_id) == [original]
+
+
+@story(2)
+async def test_a_task_that_a_drain_cannot_move_outlasts_the_silence_of_its_node(world: Weather) -> None:
+    spec = world.spec("web", 2)
+    spec.update.order, spec.task.placement.max_replicas = UpdateConfig.ORDER_START_FIRST, 1
+    service_id = await world.deploy(spec)
+    before, machine = world.programs(service_id), world.machines[0]
+    await world.set_availability(machine.id, _DRAIN)
+    await asyncio.sleep(10)
+    await away(10, machine)
+    await asyncio.sleep(10)
+    assert world.programs(service_id) == before
+    assert sum(task.HasField("resumed_at") for task in world.up(service_id)) == 1
+    assert len(world.up(service_id)) == 2
+    await world.add_node()
+    await asyncio.sleep(30)
+    assert len(world.programs(service_id)) == 2
+    assert not machine.kernel.programs
+
+
+@story(2)
+async def test_a_task_gets_a_stand_in_while_its_start_first_update_has_no_room(world: Weather) -> None:
+    spec = world.spec("web", 2)
+    spec.update.order = UpdateConfig.ORDER_START_FIRST
+    service_id = await world.deploy(spec)
+    await world.update(service_id, lambda spec: spec.task.placement.constraints.append("node.labels.no==such"))
+    await asyncio.sleep(5)
+    waiting = next(task for task in world.tasks(service_id) if task.on_trial)
+    [old] = [program for program in world.programs(service_id) if program.task.slot == waiting.slot]
+    await old.machine.lose_power()
+    assert await seconds_to_stand_in(world, service_id) < 5
+
+
+@pytest.mark.parametrize("in_order", [False, True])
+@story(2)
+async def test_only_a_drain_after_the_silence_says_that_a_node_is_dead(world: Weather, in_order) -> None:
+    spec = world.spec("db")
+    spec.lost_after.never = True
+    service_id = await world.deploy(spec)
+    [program] = world.programs(service_id)
+    machine = program.machine
+    world.faults.stop = (9.0, 9.0)
+    await world.set_availability(machine.id, _DRAIN)
+    await (machine.stop(in_order=True) if in_order else machine.lose_power())
+    await asyncio.sleep(400)
+    assert world.runs(service_id) == [program]
+    shown = shown_with_node(world.store.tasks.get(program.task.id), world.store)
+    assert "until the node is removed, or made active and drained again" in shown.status.error
+    await world.set_availability(machine.id, _ACTIVE)
+    await world.set_availability(machine.id, _DRAIN)
+    assert await seconds_to_stand_in(world, service_id) < 2
+
+
+async def flap(world: Weather, times: int = 2):
+    """The machine that has no programs is lost so often."""
+    [idle] = [machine for machine in world.machines if not machine.kernel.programs]
+    for _ in range(times):
+        await away(6, idle)
+    return idle
+
+
+@pytest.mark.parametrize("order", [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST])
+@story(3)
+async def test_an_update_gives_an_unsteady_node_no_task_although_only_it_has_room(world: Weather, order) -> None:
+    spec = world.spec("apart", 2)
+    spec.update.order, spec.task.placement.max_replicas = order, 1
+    service_id = await world.deploy(spec)
+    unsteady = await flap(world)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(60)
+    assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_COMPLETED
+    assert unsteady not in [program.machine for program in world.runs(service_id)]
+
+
+@story(2)
+async def test_a_drain_waits_until_the_only_other_node_is_steady(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("single"))
+    [program] = world.programs(service_id)
+    unsteady = await flap(world)
+    await world.set_availability(program.machine.id, _DRAIN)
+    await asyncio.sleep(280)
+    assert world.programs(service_id) == [program]
+    assert any("was lost again and again" in task.status.error for task in world.tasks(service_id))
+    await asyncio.sleep(40)
+    assert [one.machine for one in world.programs(service_id)] == [unsteady]
+
+
+@story(2)
+async def test_an_unsteady_node_takes_a_task_that_runs_nowhere_else_any_longer(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("single"))
+    [program] = world.programs(service_id)
+    await flap(world)
+    await world.set_availability(program.machine.id, _DRAIN)
+    await asyncio.sleep(5)
+    await program.machine.lose_power()
+    assert await seconds_to_stand_in(world, service_id) < 17
+
+
+@story(1)
+async def test_another_loss_does_not_make_an_unsteady_node_steady(world: Weather) -> None:
+    machine = await flap(world, 4)
+    await asyncio.sleep(610)
+    await flap(world, 1)
+    assert is_unsteady(world.store.nodes.get(machine.id), world.clock.now())
