@@ -307,12 +307,15 @@ class NodeStatus(_message.Message):
     BACK_BY_FIELD_NUMBER: _builtins.int
     LOSSES_FIELD_NUMBER: _builtins.int
     RETURNED_AT_FIELD_NUMBER: _builtins.int
+    DRAINED_BEFORE_FIELD_NUMBER: _builtins.int
     state: _types_pb2.NodeState.ValueType
     message: _builtins.str
     address: _builtins.str
     """The address managers see it under."""
     losses: _builtins.int
     """How often it was lost in a row, each time soon after its return; and when it returned last."""
+    drained_before: _builtins.bool
+    """Not READY: it was drained while it still answered, so that drain does not say that it is dead."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """When it came into this state."""
@@ -343,10 +346,11 @@ class NodeStatus(_message.Message):
         back_by: _timestamp_pb2.Timestamp | None = ...,
         losses: _builtins.int = ...,
         returned_at: _timestamp_pb2.Timestamp | None = ...,
+        drained_before: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["back_by", b"back_by", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "losses", b"losses", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "back_by", b"back_by", "drained_before", b"drained_before", "losses", b"losses", "message", b"message", "replace_after", b"replace_after", "returned_at", b"returned_at", "silent_since", b"silent_since", "since", b"since", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
