@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from flota.manager.orchestrator import update_status
+from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.test_verdicts import (
     COMPLETED,
@@ -302,5 +303,45 @@ def test_a_drain_does_not_wait_for_a_held_update_that_fits_nowhere():
             await step(world, web_id, update_status.paused)
             await world.set_availability(drained, DRAIN)
             await world.until(lambda: images(world, web_id) == ["app:1"] and not world.agents[drained].running, 30)
+
+    run(story())
+
+
+def test_failures_up_to_exactly_the_ratio_are_borne():
+    async def story():
+        async with World(244).alive(2) as world:
+            world.crashing = lambda task: bad_crashes(task) if task.slot <= 7 else None
+            spec = web(10)
+            spec.update.parallelism = 0
+            spec.update.max_failure_ratio = 0.7
+            web_id = await running(world, spec, 10)
+            await new_image(world, web_id, "bad")
+            assert await verdict(world, web_id) == COMPLETED
+            assert status(world, web_id).message == "update completed, though 7 of 10 new tasks failed"
+
+    run(story())
+
+
+@pytest.mark.parametrize("start_first", [False, True])
+def test_beside_an_older_manager_no_task_is_on_standby_and_an_update_still_ends(start_first):
+    def lower_level(tx):
+        cluster = Cluster()
+        cluster.CopyFrom(next(iter(tx.clusters)))
+        cluster.feature_level = 3
+        tx.update(cluster)
+
+    async def story():
+        async with World(245).alive(2) as world:
+            await world.store.update(lower_level)
+            spec = web(2, start_first=start_first)
+            spec.update.failure_action = ROLLBACK
+            spec.update.deadline.seconds = 20
+            web_id = await running(world, spec, 2)
+            await world.update(web_id, fits_nowhere)
+            await asyncio.sleep(10)
+            assert len(world.up(web_id)) == (2 if start_first else 1)
+            assert not any(task.standby for task in world.tasks(web_id))
+            assert await verdict(world, web_id) == ROLLED_BACK
+            assert images(world, web_id) == ["app:1"] * 2
 
     run(story())
