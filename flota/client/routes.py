@@ -1,11 +1,13 @@
-"""Keeps a service's routes in step with its labels for Traefik, in commands that create or update one service."""
+"""Keeps a service's routes in step with its labels for Traefik, and with what the managers understand."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from flota.client.errors import Refused
+from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
-from flota.v1.control_pb2 import ListServicesRequest
+from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
 from flota.v1.specs_pb2 import ServiceSpec
 
 if TYPE_CHECKING:
@@ -18,3 +20,15 @@ async def follow_labels(control: ControlAsyncStub, asked: ServiceSpec, stored: S
         return []
     services = (await control.ListServices(ListServicesRequest())).services
     return traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
+
+
+async def fit_to_managers(control: ControlAsyncStub, spec: ServiceSpec) -> None:
+    """A leader of an earlier release accepts newer routes, which then answer 403: simplify them. Raises Refused."""
+    if not any(map(earlier_releases.needs_level, spec.routes)):
+        return
+    level = (await control.GetCluster(GetClusterRequest())).cluster.feature_level
+    if level < earlier_releases.LEVEL and (what := earlier_releases.simplify_routes(spec)):
+        raise Refused(
+            f"service {spec.annotations.name}: {what} needs feature level {earlier_releases.LEVEL}, and the swarm has "
+            f"{level}: upgrade flota on all managers; the level rises ten minutes after the last"
+        )

@@ -7,6 +7,8 @@ from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.operations.routes import catalog_of
+from flota.specs.constraints import node_fits
+from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.syntax.traefik import traefik_labels
 from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
@@ -20,9 +22,12 @@ class Routes(ControlBase):
         """Of all services that have routes, or labels that give none."""
         store = await self._fresh()
         catalog, answer = catalog_of(store), ListRoutesResponse()
+        constraints = store.cluster.spec.front_door_constraints if store.cluster is not None else ()
+        doors = [node for node in store.nodes if node_fits(constraints, node)]
         for service in [one for one in store.services if one.spec.routes or traefik_labels(one.spec)]:
             routes = resolve(service, catalog)
             warnings = route_warnings(service, routes, catalog) + label_warnings(service, routes, catalog)
+            warnings += outdated_nodes(doors, service.spec)
             name = service.spec.annotations.name
             answer.services.add(service_id=service.id, service_name=name, routes=map(_shown, routes), warnings=warnings)
             # The event loop carries heartbeats, too.

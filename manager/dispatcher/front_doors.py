@@ -9,11 +9,11 @@ from collections.abc import Callable, Collection, Iterable
 
 from flota.specs.constraints import node_fits
 from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.earlier_releases import is_misread
 from flota.specs.routing.resolving import asks_a_service, resolve
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.front_door import LATCH, PURPOSE, SHOWN
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
-from flota.v1.routes_pb2 import HttpRoute
 
 Key = tuple[str, ...]
 
@@ -43,8 +43,8 @@ class FrontDoors:
         del told.routes[:]
         told.routes.extend(resolve(service, self.catalog))
         for route in told.routes:
-            if _is_misread_by_earlier_releases(route):
-                # They refuse all clients then; later ones go by the resolution.
+            if is_misread(route):
+                # Earlier releases refuse all clients then; later ones go by the resolution.
                 route.allowed[:] = [LATCH]
             else:
                 # It names nothing, so nodes derive the same (route_order.resolution_of).
@@ -117,9 +117,3 @@ class FrontDoors:
         for node_id in sorted(nodes) if self.routed else ():
             for key in sorted(things):
                 self._release(node_id, key)
-
-
-def _is_misread_by_earlier_releases(route: HttpRoute) -> bool:
-    """Whether nodes before level 4 would serve what the route keeps from visitors."""
-    leads_elsewhere = route.redirect or route.rewrite or route.protocol > HttpRoute.PROTOCOL_H2C
-    return bool(route.HasField("router") or route.auth or leads_elsewhere)

@@ -4,13 +4,14 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
+from flota.specs.routing import earlier_releases
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
 from flota.specs.routing.resolving import route_warnings as warnings_of_resolved
 from flota.specs.rules.routes import route_key
 from flota.v1.front_door import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
-from flota.v1.routes_pb2 import HttpRoute, RouteCondition
+from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig
 
@@ -18,9 +19,6 @@ from flota.v1.types_pb2 import NodeState, PortConfig
 LEVEL = 2
 # The same for fields that were added to routes later.
 NEWER_LEVEL = 3
-# For routers of labels, and these options.
-ROUTERS_LEVEL = 4
-_NEWEST_OPTIONS = ("auth", "auth_only", "redirect", "rewrite", "burst", "compress")
 
 
 def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:
@@ -58,45 +56,14 @@ def _collide(one: HttpRoute, other: HttpRoute) -> bool:
     if one.HasField("router") and other.HasField("router"):
         # Many stacks bring the same router for all hosts, which redirects to HTTPS.
         return bool(one.host) and route_key(one) == route_key(other)
-    return _is_plain(one) and _is_plain(other)
-
-
-def _is_plain(route: HttpRoute) -> bool:
-    """Whether its host and path say all about which requests it takes."""
-    return all(
-        one.kind == RouteCondition.KIND_PATH_PREFIX and not one.negated and one.value.rstrip("/") == route.path
-        for one in route.router.conditions
-    )
+    return earlier_releases.is_plain(one) and earlier_releases.is_plain(other)
 
 
 def _check_newest(tx: Transaction, spec: ServiceSpec) -> None:
     """While the cluster has managers of earlier releases, routers without guards become the routes that those know."""
-    for route in spec.routes:
-        for option in _NEWEST_OPTIONS:
-            if getattr(route, option):
-                tx.check_level(f"a route with {option.replace('_', '-')}", ROUTERS_LEVEL)
-        if route.protocol > HttpRoute.PROTOCOL_H2C:
-            tx.check_level("a route with this protocol", ROUTERS_LEVEL)
-    if not any(route.HasField("router") for route in spec.routes):
-        return
-    try:
-        tx.check_level("a router of Traefik's labels with a middleware or a finer rule", ROUTERS_LEVEL)
-    except FailedPrecondition:
-        service, catalog = Service(spec=spec), Catalog()
-        catalog.set_service(service)
-        routes: dict[str, HttpRoute] = {}
-        for route in resolve(service, catalog):
-            if route.HasField("router"):
-                result = route.resolution
-                if result.closed or not _is_plain(route) or not all(one.HasField("to_https") for one in result.steps):
-                    raise
-                route.plain = result.http and not result.steps
-                del route.allowed[:]
-            route.ClearField("router")
-            route.ClearField("resolution")
-            routes.setdefault(place_of(route), route).plain |= route.plain
-        del spec.routes[:]
-        spec.routes.extend(routes.values())
+    level = next((cluster.feature_level for cluster in tx.clusters), 0)
+    if level < earlier_releases.LEVEL and (what := earlier_releases.simplify_routes(spec)):
+        tx.check_level(what, earlier_releases.LEVEL)
 
 
 def _check_named(tx: Transaction, route: HttpRoute) -> None:
@@ -134,6 +101,7 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
         return
     if not (nodes := list(nodes)):
         yield "no node answers routes: none fulfils the constraints of swarm update --front-door-constraint"
+    yield from earlier_releases.outdated_nodes(nodes, spec)
     troubles: dict[str, list[str]] = {}
     for node in nodes:
         if node.description.door_trouble and node.status.state != NodeState.NODE_STATE_DOWN:

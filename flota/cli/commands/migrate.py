@@ -43,9 +43,11 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
     Objects that cannot be copied are listed with the reason; --apply then creates nothing.
     """
     from flota.cli.content import read_content
+    from flota.client.routes import fit_to_managers
     from flota.gateway.migration import plan
     from flota.gateway.swarm_reader import read_swarm
     from flota.rpc.errors import FlotaError
+    from flota.v1.specs_pb2 import ServiceSpec
 
     data: dict[str, bytes] = {}
     for text in secret:
@@ -58,6 +60,9 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
     except FlotaError as failure:
         raise CommandFailed(str(failure)) from None
     made = plan(there, await _names(session), data)
+    for step in made.steps:
+        if isinstance(step.spec, ServiceSpec):
+            await fit_to_managers(session.control, step.spec)
     click.echo("\n".join(_lines(made)))
     if not apply:
         return
@@ -109,13 +114,13 @@ async def _make(session: Session, plan: Plan) -> None:
 
 async def _name_closed_routes(session: Session, plan: Plan) -> None:
     """Only at the end: a route may name a middleware of a service that is created later."""
-    from flota.v1.control_pb2 import ListRoutesRequest
+    from flota.cli.output.routes import listing_if_known
     from flota.v1.specs_pb2 import ServiceSpec
 
     routed = {step.name: step.notes for step in plan.steps if isinstance(step.spec, ServiceSpec) and step.spec.routes}
     if not routed:
         return
-    for service in (await session.control.ListRoutes(ListRoutesRequest())).services:
+    for service in (await listing_if_known(session, ())).answer.services:
         for warning in service.warnings:
             if warning not in routed.get(service.service_name, (warning,)):
                 click.echo(f"service {service.service_name}: {warning}", err=True)

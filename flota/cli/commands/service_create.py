@@ -42,6 +42,10 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
         from flota.client.routes import follow_labels
 
         warnings += await follow_labels(session.control, spec, type(spec)())
+    if spec.routes:
+        from flota.client.routes import fit_to_managers
+
+        await fit_to_managers(session.control, spec)
     if flags["with_registry_auth"]:
         from flota.client.registry_auth import credentials_for
 

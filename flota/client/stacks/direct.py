@@ -18,6 +18,7 @@ import grpc
 
 from flota.client.errors import ClientError, NotConverged, Refused
 from flota.client.retry import retry_on_conflict
+from flota.client.routes import fit_to_managers
 from flota.client.stacks.deploy_lock import deploy_lock, who
 from flota.client.stacks.inventory import inventory, tasks_of
 from flota.client.stacks.removed_tasks import wait_until_gone
@@ -90,6 +91,8 @@ async def _plan(
     session: Session, stack: Stack, options: Options, keep_objects: bool
 ) -> tuple[Plan, list[StackChange], tuple[str, str, str] | None]:
     """The plan, its changes, and the kind, name and reason of the first that the managers would refuse."""
+    for spec in stack.services:
+        await fit_to_managers(session.control, spec)
     there = await inventory(session, stack.name)
     tasks = await tasks_of(session, [service.id for service in there.services.values()])
     wanted = Counter(task.service_id for task in tasks if is_wanted(task))

@@ -9,12 +9,14 @@ from aiohttp import web
 from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.translation import requests
-from flota.rpc.errors import InvalidArgument
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_json import keep_ours
+from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
+    GetClusterRequest,
     GetServiceRequest,
     ListServicesRequest,
     ListServicesResponse,
@@ -97,7 +99,12 @@ async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) ->
     if traefik.traefik_labels(asked) == traefik.traefik_labels(stored):
         return []
     services = (await call.backend.control.ListServices(ListServicesRequest())).services
-    return traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
+    warnings = traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
+    # A leader of an earlier release would accept routers, which then answer 403.
+    level = (await call.backend.control.GetCluster(GetClusterRequest())).cluster.feature_level
+    if level < earlier_releases.LEVEL and (what := earlier_releases.simplify_routes(asked)):
+        raise FailedPrecondition(f"{what} needs feature level {earlier_releases.LEVEL}: upgrade flota on all managers")
+    return warnings
 
 
 async def remove(call: Call) -> web.StreamResponse:

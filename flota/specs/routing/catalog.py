@@ -13,12 +13,12 @@ from typing import TypeVar
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.ownership import SHARED, STACK
 from flota.specs.routing.definitions import read_file
-from flota.specs.syntax.traefik import Sections, is_enabled, sections, traefik_labels, web_port
+from flota.specs.syntax.traefik import Sections, is_enabled, sections, takes_labels, traefik_labels
 from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, PURPOSE, USERS
 from flota.v1.objects_pb2 import Cluster, Config, Secret, Service
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import Annotations, PortConfig
+from flota.v1.types_pb2 import Annotations
 
 T = TypeVar("T")
 
@@ -104,12 +104,8 @@ class Catalog:
         spec, labels = service.spec, traefik_labels(service.spec)
         kinds = {kind: found for kind in ("http", "tcp") if (found := sections(labels, kind, "middlewares"))}
         defined = _Definitions(Source.of(service.id, spec.annotations), kinds) if kinds and is_enabled(labels) else None
-        port = web_port(spec)
-        # Another program on some nodes must not switch off the routes that the other nodes answer.
-        is_traefik = "traefik" in spec.task.container.image.lower()
-        is_proxy = port is not None and (port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS or is_traefik)
         changed = _put(self._labels, service.id, defined)
-        return _put(self._proxies, service.id, spec.annotations.name if is_proxy else None) or changed
+        return _put(self._proxies, service.id, spec.annotations.name if takes_labels(spec) else None) or changed
 
     def set_reachable(self, service: Service) -> bool:
         """Take over whether a service can be asked, which only matters to routes with `auth`."""

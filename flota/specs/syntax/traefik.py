@@ -74,6 +74,12 @@ def web_port(spec: ServiceSpec) -> PortConfig | None:
     return min((port for port in ports if port.published_port in PORTS), key=lambda p: p.publish_mode, default=None)
 
 
+def takes_labels(spec: ServiceSpec) -> bool:
+    """Whether routes of labels are off because of this service. Another program on some nodes must not do that."""
+    port, is_traefik = web_port(spec), "traefik" in spec.task.container.image.lower()
+    return port is not None and (port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS or is_traefik)
+
+
 def proxy_among(asked: ServiceSpec, stored: Iterable[ServiceSpec]) -> str:
     """The name of a service that publishes port 80 or 443 once `asked` is stored; empty if none does."""
     specs = (asked, *(spec for spec in stored if spec.annotations.name != asked.annotations.name))

@@ -10,10 +10,9 @@ from dataclasses import dataclass
 
 from flota.manager.controllers.acme.facts import Facts
 from flota.rpc.auth.site_certificates import ByHost
-from flota.specs.syntax.traefik import web_port
+from flota.specs.syntax.traefik import takes_labels
 from flota.v1.objects_pb2 import Service
 from flota.v1.routes_pb2 import HttpRoute
-from flota.v1.types_pb2 import PortConfig
 
 _HOUR, _DAY = 3600.0, 86400.0
 _FIRST_WAIT, _SHORTEST_WAIT, _LONGEST_RETRY_AFTER = 300.0, 5.0, 7 * _DAY
@@ -56,8 +55,7 @@ class Plan:
 def route_hosts(services: Iterable[Service]) -> set[str]:
     """The hosts for which the front door ends TLS; the empty one stands for routes that take any host."""
     services = list(services)
-    ports = (web_port(service.spec) for service in services)
-    has_proxy = any(port is not None and port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in ports)
+    has_proxy = any(takes_labels(service.spec) for service in services)
     return {
         route.host
         for service in services

@@ -86,3 +86,13 @@ def test_the_server_s_times_are_followed_within_bounds() -> None:
     assert Failure(11, 0.0, "no", retry_after=1).again_at == 1024
     assert [next_check(0, said) for said in (0, 1, 7200, 9 * DAY)] == [6 * 3600, 60, 7200, DAY]
     assert {int(time_in_window(f"key.{serial}", 10, 20)) for serial in range(200)} == set(range(10, 20))
+
+
+def test_hosts_of_labels_are_left_to_a_traefik_in_host_mode() -> None:
+    app, proxy = Service(), Service()
+    app.spec.routes.add(host="a.test").router.name = "r"
+    port = proxy.spec.endpoint.ports.add(published_port=443)
+    port.publish_mode = port.PUBLISH_MODE_HOST
+    assert hosts_of([app, proxy]) == ["a.test"]
+    proxy.spec.task.container.image = "traefik:3"
+    assert hosts_of([app, proxy]) == []
