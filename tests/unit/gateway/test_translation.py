@@ -67,7 +67,13 @@ def _requirements(draw: st.DrawFn, resources: Any) -> None:
         resources.ClearField(field)
 
 
+def _route(draw: st.DrawFn, route: Any) -> None:
+    # Managers derive it for the nodes, and refuse it in a spec.
+    route.ClearField("resolution")
+
+
 RULES: Rules = {
+    "HttpRoute": _route,
     "ResourceRequirements": _requirements,
     "ServiceSpec": _service,
     "ContainerSpec": _container,
