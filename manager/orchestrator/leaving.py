@@ -42,7 +42,8 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     if mode_of(service.spec) != "replicated" or task.spec.restart.condition == RestartPolicy.CONDITION_NONE:
         return False
     if node.description.shutting_down:
-        return starts_first(service) and any(True for _ in _other_nodes(node, tables))
+        is_up = (other.status.state != NodeState.NODE_STATE_DOWN for other in _other_nodes(node, tables))
+        return starts_first(service) and any(is_up)
     if is_away(node):
         # Its daemon is stopped, so the task cannot stop first.
         return starts_first(service)
@@ -50,11 +51,12 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
 
 
 def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
+    """Silent ones too: their silence must not end a task that waits for a place on them."""
     return (
         other
         for other in tables.nodes
         if other.id != node.id
-        and other.status.state != NodeState.NODE_STATE_DOWN
+        and (other.status.state != NodeState.NODE_STATE_DOWN or is_away(other))
         and availability(other) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
     )
 

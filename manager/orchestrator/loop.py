@@ -159,6 +159,8 @@ class Orchestrator(WatchLoop):
         # Names of services that others wait for → those.
         self._waited_for: dict[str, set[str]] = {}
         self._waiting: set[str] = set()
+        # Moves that have no node yet → their services: whether they go on depends on all nodes.
+        self._unplaced_moves: dict[str, str] = {}
 
     def _begin(self) -> Iterator[None]:
         self._leads_since = self._leads_since or self._clock.now()
@@ -168,6 +170,8 @@ class Orchestrator(WatchLoop):
         for task in self._store.tasks:
             yield
             self._touch(task.service_id)
+            if task.moves:
+                self._note_move(task)
 
     def _touch(self, service_id: str) -> None:
         if service_id:
@@ -286,6 +290,8 @@ class Orchestrator(WatchLoop):
     def _note_task(self, task: Task, event: Event) -> None:
         old = event.old
         self._touch_waiting(task.service_annotations.name)
+        if task.moves:
+            self._note_move(task)
         if event.kind == StoreAction.KIND_REMOVE:
             self._touch(task.service_id)
             return
@@ -310,6 +316,12 @@ class Orchestrator(WatchLoop):
         if ended or awaited or contested or decided:
             self._touch(task.service_id)
 
+    def _note_move(self, task: Task) -> None:
+        if task.node_id or is_terminal(task):
+            self._unplaced_moves.pop(task.id, None)
+        else:
+            self._unplaced_moves[task.id] = task.service_id
+
     def _is_contested(self, task: Task) -> bool:
         in_slot = self._store.tasks.by("slot", (task.service_id, task.slot or task.node_id))
         return any(is_set_aside(one) and not is_gone(one, self._store.nodes.get(one.node_id)) for one in in_slot)
@@ -327,6 +339,8 @@ class Orchestrator(WatchLoop):
             if matters or task.moves or is_set_aside(task):
                 self._touch(task.service_id)
         if matters:
+            for service_id in self._unplaced_moves.values():
+                self._touch(service_id)
             for service in self._store.services:
                 if service.spec.WhichOneof("mode") in ("global", "global_job"):
                     self._touch(service.id)

@@ -85,6 +85,21 @@ async def test_a_task_gets_a_stand_in_while_its_start_first_update_has_no_room(w
     assert await seconds_to_stand_in(world, service_id) < 5
 
 
+@story(2)
+async def test_a_drain_stops_no_task_because_the_only_other_node_is_silent(world: Weather) -> None:
+    service_id = await world.deploy(world.spec("single"))
+    [program] = world.programs(service_id)
+    other = another(world, program.machine)
+    other.cut()
+    await asyncio.sleep(5)
+    await world.set_availability(program.machine.id, _DRAIN)
+    await asyncio.sleep(30)
+    assert world.programs(service_id) == [program]
+    await world.set_availability(other.id, _DRAIN)
+    await asyncio.sleep(5)
+    assert not world.programs(service_id)
+
+
 @pytest.mark.parametrize("in_order", [False, True])
 @story(2)
 async def test_only_a_drain_after_the_silence_says_that_a_node_is_dead(world: Weather, in_order) -> None:
