@@ -17,7 +17,7 @@ from flota.v1.local_pb2 import InitRequest
 from flota.v1.network_options import apply_default
 from flota.v1.objects_pb2 import Certificate, Cluster, Network, Node
 from flota.v1.specs_pb2 import ClusterSpec
-from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole
+from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, OnLoss
 
 CLUSTER_NAME = "default"
 DEFAULT_NETWORK = "flota"
@@ -70,6 +70,7 @@ def create_cluster(
         data_path_port=init.data_path_port or DEFAULT_DATA_PATH_PORT,
         feature_level=LEVEL,
     )
+    cluster.spec.volume_on_loss = cluster.spec.volume_on_loss or OnLoss.ON_LOSS_WAIT
     cluster.root_ca.certificate = root_pem
     cluster.root_ca.private_key = root_key
     cluster.root_ca.digest = root_digest(root_pem)

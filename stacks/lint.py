@@ -10,7 +10,6 @@ import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from flota.specs.syntax.mounts import AFFINITY
 from flota.stacks.compose.loading import Project
 from flota.stacks.compose.tree import Items, Map, Spot, WrittenInt, key_path, text_of
 from flota.stacks.errors import one_line
@@ -101,7 +100,6 @@ def _local_data(tree: Map) -> Iterator[tuple[Spot, str]]:
     volumes = tree.get("volumes", {})
     for _, service, spot in _services(tree):
         deploy = service.get("deploy", {})
-        constraints = deploy.get("placement", {}).get("constraints")
         mounts: Items = service.get("volumes", Items(spot.place))
         for index, mount in enumerate(mounts):
             entry = volumes.get(mount.get("source"), {})
@@ -112,12 +110,6 @@ def _local_data(tree: Map) -> Iterator[tuple[Spot, str]]:
                 continue
             if deploy.get("replicas", 1) > 1:
                 yield here, f"volume {mount['source']} is another one on each node: the tasks do not share it"
-            elif not constraints and mount.get("volume", {}).get(AFFINITY) != "node":
-                yield (
-                    here,
-                    f"volume {mount['source']} stays on its node: a task that moves starts without its data "
-                    f"(`volume: {{{AFFINITY}: node}}` in the mount keeps it there)",
-                )
 
 
 def _local_paths(tree: Map) -> Iterator[tuple[Spot, str]]:

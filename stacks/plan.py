@@ -16,6 +16,7 @@ from typing import Any, Literal, cast
 
 from flota.specs.defaults import with_defaults
 from flota.specs.service_tasks import is_another
+from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.adapting import adapted, network_differences
 from flota.stacks.translation.back import mounts_of, network_tree, service_tree, short_name, unsupported, volume_tree
@@ -257,7 +258,15 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
     tasks = there.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
     tasks = min(tasks, new.replicated.replicas) if new.HasField("replicated") else tasks
-    return Step("service", name, "change", changes, restarts=True, tasks=tasks)
+    return Step(
+        "service",
+        name,
+        "change",
+        changes,
+        restarts=True,
+        tasks=tasks,
+        note=STOPS_FIRST if is_made_to_stop_first(new) else "",
+    )
 
 
 def _mode(spec: ServiceSpec) -> str:

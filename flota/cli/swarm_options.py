@@ -135,6 +135,11 @@ def cluster_options(function: F) -> F:
             help="Address that one healthy node holds; can be repeated, replaces the current ones; '' = none.",
         ),
         click.option(
+            "--volume-on-loss",
+            metavar="wait|empty",
+            help="Default of mounts: a task cut off from its volume waits, or starts without its data (wait).",
+        ),
+        click.option(
             "--lost-after",
             metavar="DURATION|never",
             help="Default of services: how long a node is silent before its tasks get stand-ins "
@@ -159,7 +164,7 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
     from flota.specs.syntax.lost_after import parse_lost_after
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.specs.words import words
-    from flota.v1.types_pb2 import PlacementStrategy, RebalancePolicy
+    from flota.v1.types_pb2 import OnLoss, PlacementStrategy, RebalancePolicy
 
     for name in ("snapshot_interval", "max_snapshots"):
         if flags[name] is not None and flags[name] < (1 if name == "snapshot_interval" else 0):
@@ -182,6 +187,8 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
         spec.ClearField("lost_after")
         if (lost_after := read_flag("lost_after", parse_lost_after, flags["lost_after"])) is not None:
             spec.lost_after.CopyFrom(lost_after)
+    if flags.get("volume_on_loss") is not None:
+        spec.volume_on_loss = read_flag("volume_on_loss", choice(words(OnLoss)), flags["volume_on_loss"])
     if flags.get("rebalance") is not None:
         spec.rebalance = read_flag("rebalance", choice(words(RebalancePolicy)), flags["rebalance"])
     if flags.get("strategy") is not None:

@@ -43,6 +43,7 @@ KEYS = {
     "Mount.volume_nocopy": "VolumeOptions.NoCopy", "Mount.volume_subpath": "VolumeOptions.Subpath",
     "Mount.volume_labels": "VolumeOptions.Labels", "Mount.volume_driver": "VolumeOptions.DriverConfig",
     "Mount.volume_node_affinity": "VolumeOptions.Affinity", "Mount.image_subpath": "ImageOptions.Subpath",
+    "Mount.volume_on_loss": "VolumeOptions.OnLoss",
     "Mount.tmpfs_size_bytes": "TmpfsOptions.SizeBytes", "Mount.tmpfs_mode": "TmpfsOptions.Mode",
     # Only for standalone containers.
     "Mount.tmpfs_options": "",
@@ -66,7 +67,7 @@ ALWAYS = frozenset({
 # Enums whose first value is the default, and omitted; for the others it is shown.
 QUIET = frozenset({
     "Mount.bind_propagation", "PortConfig.proxy_protocol", "Placement.strategy", "HealthConfig.action",
-    "ServiceSpec.rebalance", "HttpRoute.protocol",
+    "ServiceSpec.rebalance", "HttpRoute.protocol", "Mount.volume_on_loss",
     "ServiceSpec.balance", "ContainerSpec.on_config_change",
 })  # fmt: skip
 # Flags that the API has as words; an empty one means false.
@@ -84,7 +85,7 @@ OURS = frozenset({
     "ServiceSpec.depends_on", "ServiceSpec.rebalance", "ServiceSpec.routes", "ServiceSpec.sleep_after",
     "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
-    "HealthConfig.action", "UpdateConfig.deadline",
+    "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",
     "PortConfig.last_published_port", "PortConfig.interface", "ServiceSpec.balance",
 })  # fmt: skip

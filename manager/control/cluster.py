@@ -67,6 +67,8 @@ class ClusterCalls(ControlBase):
                 check_required(tx, request.spec)
                 if request.spec.HasField("lost_after"):
                     tx.check_level("--lost-after", 4)
+                if request.spec.volume_on_loss:
+                    tx.check_level("--volume-on-loss", 4)
                 if request.spec.trusted_proxies:
                     tx.check_level("a trusted proxy", 4)
                 if request.spec.acme.eab_secret or request.spec.acme.profile:
@@ -74,6 +76,8 @@ class ClusterCalls(ControlBase):
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))
+                # Clients that do not know it leave it out.
+                changed.spec.volume_on_loss = request.spec.volume_on_loss or stored.spec.volume_on_loss
                 _rotate_root(changed, request.spec.ca, stored.spec.ca, now)
             tokens, root = changed.root_ca.join_tokens, changed.root_ca.certificate
             if request.rotate_worker_token:

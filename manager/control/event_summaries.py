@@ -12,7 +12,7 @@ from typing import TypeVar
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import StackObject, StoreObject
 from flota.v1.audit_pb2 import AuditPage
-from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task
+from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
@@ -54,7 +54,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
         case ServiceHistory() | AuditPage():
             # The service's own event says it.
             return None
-        case Stack() | StoredRevision() | StackRun() | StackBatch():
+        case Stack() | StoredRevision() | StackRun() | StackBatch() | VolumeHome():
             return None
         case _:
             attributes = _named(event.object)
@@ -73,7 +73,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
 
 def _named(thing: StoreObject) -> dict[str, str] | None:
     """Networks, secrets and configs."""
-    assert not isinstance(thing, Task | ServiceHistory | AuditPage | StackObject)
+    assert not isinstance(thing, Task | ServiceHistory | AuditPage | StackObject | VolumeHome)
     labels = thing.spec.annotations.labels
     if _RECORD in labels:
         return None

@@ -28,7 +28,7 @@ _BATCH_BYTES = 1 << 20
 
 
 # The audit log is for admins only (manager/access/audit.py). Stacks have calls of their own (stacks.py).
-_WATCHABLE = frozenset(KINDS) - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch"}
+_WATCHABLE = frozenset(KINDS) - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"}
 
 
 class Selection:

@@ -12,6 +12,7 @@ from flota.manager.clock import Clock
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.equipment import Equipment
+from flota.manager.orchestrator.homes import Homes
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.orphans import Orphans
 from flota.manager.orchestrator.reaper import TaskReaper
@@ -44,6 +45,7 @@ def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
         scheduler,
         ConstraintEnforcer(store, clock),
         Orphans(store, clock),
+        Homes(store, clock),
         TaskReaper(store, clock),
         Rebalancer(store, clock, rng),
     ]

@@ -6,12 +6,14 @@ from flota.manager.availability import availability
 from flota.manager.orchestrator.lost_nodes import is_away
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
+from flota.manager.scheduler.homes import bindings
 from flota.manager.store import ReadTables
+from flota.specs import volume_writers
 from flota.specs.constraints import affinities_of, node_fits
 from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
-from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, UpdateConfig
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy
 
 
 def is_draining(node: Node | None) -> bool:
@@ -25,7 +27,7 @@ def is_draining(node: Node | None) -> bool:
 
 def starts_first(service: Service) -> bool:
     """Whether a move of one of the service's tasks starts the new task before the old one stops."""
-    return service.spec.update.order == UpdateConfig.ORDER_START_FIRST
+    return volume_writers.starts_first(service.spec, service.spec.update)
 
 
 def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
@@ -73,6 +75,8 @@ def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
         siblings = (one for one in tables.tasks.by("node", other.id) if one.service_id == task.service_id)
         if sum(serves(one) and one.slot != task.slot for one in siblings) >= most:
             return False
+    if any(other.id not in binding.node_ids for binding in bindings(task, tables)):
+        return False
     bound = followed_volumes(task)
     here, there = ({volume.name for volume in one.description.volumes} for one in (node, other))
     return all(name in there or name not in here for name in bound)

@@ -283,7 +283,7 @@ class Orchestrator(WatchLoop):
                 self._note_cluster(event.object, event.old)
 
     def _note_cluster(self, cluster: Cluster, old: Cluster) -> None:
-        if cluster.spec.lost_after != old.spec.lost_after:
+        if (cluster.spec.lost_after, cluster.spec.volume_on_loss) != (old.spec.lost_after, old.spec.volume_on_loss):
             for service in self._store.services:
                 self._touch(service.id)
 

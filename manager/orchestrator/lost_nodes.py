@@ -11,6 +11,8 @@ from datetime import UTC, datetime
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.specs.service_tasks import is_job
+from flota.specs.task_templates import expand
+from flota.specs.volume_writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_set_aside
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -25,8 +27,16 @@ def has_several_replicas(service: Service) -> bool:
     return not is_job(service) and (service.spec.HasField("global") or service.spec.replicated.replicas > 1)
 
 
+def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
+    """A stand-in would lack this volume's data, or write to it beside the task. Unless the service has a lost-after."""
+    mount = awaited_volume(service.spec, cluster.spec if cluster is not None else None)
+    return mount.source if mount is not None and not service.spec.lost_after.ByteSize() else ""
+
+
 def lost_after(service: Service, cluster: Cluster | None) -> float:
     """Seconds of silence after which the service's tasks get stand-ins; infinite for never."""
+    if _awaited_volume(service, cluster):
+        return math.inf
     for asked in (service.spec.lost_after, *((cluster.spec.lost_after,) if cluster is not None else ())):
         if asked.never:
             return math.inf
@@ -83,6 +93,10 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
     if is_restarting(node):
         return f"flota on {name} is stopped or restarts: waiting for it until {_time(seconds(node.status.back_by))}"
     at = lost_at(service, node, cluster)
+    if volume := _awaited_volume(service, cluster):
+        return (
+            f"{name} is silent: waiting for it, as the task is the only writer of volume {expand(volume, task, node)}"
+        )
     if at == math.inf:
         how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
         return f"{name} is silent: no stand-in until the node is {how} (lost-after is never)"

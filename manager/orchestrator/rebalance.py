@@ -25,6 +25,7 @@ from flota.manager.orchestrator.restart import stopping
 from flota.manager.orchestrator.slots import by_slot
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
+from flota.manager.scheduler.homes import follows_volumes
 from flota.manager.scheduler.node_snapshot import Picture
 from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR, NodeInfo, statically_fits
 from flota.manager.scheduler.placement import is_label, label_of
@@ -66,6 +67,8 @@ def settled(service: Service, tables: ReadTables) -> bool:
     if service.update_status.state in _BUSY or service.update_status.paused_by_user:
         return False
     tasks = tables.tasks.by("service", service.id)
+    if any(follows_volumes(task, tables) for task in tasks):
+        return False
     if stopping("", tasks, tables.nodes.get):
         return False
     if any(task.desired_state == _RUNNING and is_away(tables.nodes.get(task.node_id)) for task in tasks):

@@ -5,6 +5,7 @@ from collections import Counter
 from flota.manager.orchestrator.slots import Slot, World, has_ended
 from flota.manager.orchestrator.started import ran_since
 from flota.manager.orchestrator.tasks import has_no_room, is_heard, serves
+from flota.manager.scheduler.homes import local_volumes, own_home
 from flota.specs.restart_policy import STABLE_AFTER
 from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
@@ -30,7 +31,16 @@ def keep_order(service: Service, slots: list[Slot], world: World) -> list[Slot]:
         copies[node_id] += 1
         order.append((use, copies[node_id], slot))
     order.sort(key=lambda entry: entry[:2])
-    return [slot for _, _, slot in order]
+    kept = [slot for _, _, slot in order]
+    # A single replica that was scaled up, and is scaled down again, goes on with its data.
+    at_home = next((slot for slot in kept if any(_is_at_home(task, world) for task in slot.live)), None)
+    return sorted(kept, key=lambda slot: slot is not at_home)
+
+
+def _is_at_home(task: Task, world: World) -> bool:
+    names = (name for name, mount in local_volumes(task, world.tables).items() if ".Task.Slot" not in mount.source)
+    homes = (own_home(name, task.service_annotations.name, world.tables) for name in names)
+    return any(home is not None and home.node_id == task.node_id for home in homes)
 
 
 def _use(task: Task, world: World) -> int:

@@ -43,6 +43,7 @@ from flota.manager.orchestrator.update_status import has_failed
 from flota.manager.store import ReadTables
 from flota.specs.restart_policy import STABLE_AFTER
 from flota.specs.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
+from flota.specs.volume_writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_set_aside, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
@@ -231,6 +232,8 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
         elif task.desired_state == TaskState.TASK_STATE_READY:
             in_slot = world.in_slot(service.id, slot.key)
             at = max(may_start_at(task, in_slot, world.node), _stopped_by(service, in_slot, world))
+            if _writer_stops_elsewhere(service, task, in_slot, world):
+                continue
             if at <= world.now:
                 busy = True
                 decision.groups.append(Group(service.id, update=[wanted(task, running, world.now)]))
@@ -245,6 +248,14 @@ def _is_settled(task: Task, world: World) -> bool:
         return False
     node = world.node(task.node_id)
     return is_heard(node) and not must_leave(node)
+
+
+def _writer_stops_elsewhere(service: Service, task: Task, in_slot: Iterable[Task], world: World) -> bool:
+    """Whether a volume's only writer has yet to report its end on another node. On its own node the worker waits."""
+    cluster = world.cluster
+    return awaited_volume(service.spec, cluster.spec if cluster is not None else None) is not None and any(
+        other.node_id != task.node_id for other in stopping(task.id, in_slot, world.node)
+    )
 
 
 def _stopped_by(service: Service, in_slot: Iterable[Task], world: World) -> float:

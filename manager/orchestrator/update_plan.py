@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from flota.manager.orchestrator.started import monitor_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.volume_writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import UpdateConfig, UpdateStatus
 
@@ -51,5 +52,5 @@ class Plan:
             deadline=deadline,
             action=action,
             ratio=config.max_failure_ratio,
-            start_first=config.order == UpdateConfig.ORDER_START_FIRST,
+            start_first=starts_first(spec, config),
         )

@@ -22,6 +22,15 @@ FindNetwork = Callable[[str], Network | None]
 
 
 @dataclass(frozen=True, slots=True)
+class Binding:
+    """A volume that keeps a task to the nodes with its data (homes.py)."""
+
+    volume: str
+    node_ids: tuple[str, ...]
+    hostnames: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Demand:
     """One group's needs. CPU in billionths, memory in bytes, ports as (protocol, published port)."""
 
@@ -42,6 +51,7 @@ class Demand:
     apart: tuple[str, ...] = ()
     # Named volumes whose nodes the task goes to, once there are some.
     volumes: tuple[str, ...] = ()
+    homes: tuple[Binding, ...] = ()
     # Network devices through which its networks are in the LAN.
     devices: tuple[str, ...] = ()
     # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.

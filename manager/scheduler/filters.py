@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from flota.manager.scheduler.demand import Demand
-from flota.manager.scheduler.nodes import NodeInfo, NodeSet, affinity_fits, missing_devices
+from flota.manager.scheduler.nodes import NodeInfo, NodeSet, affinity_fits, has_data, missing_devices
 from flota.specs.constraints import node_fits
 from flota.specs.limits import ALL_OF_NODE
 from flota.v1.objects_pb2 import Task
@@ -113,7 +113,22 @@ def _broken_affinity(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 
 def _other_holders(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     missing = [name for name in demand.volumes if not nodes.has_volumes(info.id, (name,))]
-    return ", ".join(f"volume {name} is on {' and '.join(nodes.hostnames_of(name))}" for name in missing)
+    places = {name: tuple(nodes.hostnames_of(name)) for name in missing}
+    places |= {home.volume: home.hostnames for home in demand.homes if info.id not in home.node_ids}
+    return ", ".join(f"volume {name} is on {' and '.join(hostnames)}" for name, hostnames in places.items())
+
+
+def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
+    """Which volumes a task waits for, and what keeps it from their node."""
+    where = ", ".join(f"volume {home.volume} on {' or '.join(home.hostnames)}" for home in demand.homes)
+    info = nodes.nodes.get(demand.homes[0].node_ids[0])
+    if info is None:
+        return f"waits for {where}: that node was removed"
+    refusal = first_refusal(demand, info, nodes)
+    if refusal is None:
+        return f"waits for {where}"
+    reason = refusal.reason(demand, info, nodes)
+    return f"waits for {where}: {f'it does not fulfil {reason}' if refusal.name == 'constraints' else reason}"
 
 
 def _no_devices(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
@@ -172,7 +187,7 @@ FILTERS = (
     ),
     Filter(
         "volumes",
-        lambda demand, info, nodes: nodes.has_volumes(info.id, demand.volumes),
+        has_data,
         "its volumes are not on 1 node",
         "its volumes are not on {n} nodes",
         _other_holders,
@@ -228,4 +243,5 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
         (words[name].one if count == 1 else words[name].many).format(n=count, devices=devices)
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
-    return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    told = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    return f"{_awaited_home(demand, nodes)}; {told}" if demand.homes else told

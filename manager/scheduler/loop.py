@@ -18,6 +18,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.background import TaskGroup
 from flota.manager.clock import Clock, seconds, timestamp
+from flota.manager.scheduler import homes
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
@@ -48,7 +49,7 @@ class Scheduler(WatchLoop):
     """A loop of the leader."""
 
     name = "scheduler"
-    kinds = ("task", "node", "service")
+    kinds = ("task", "node", "service", "cluster", "volume_home")
 
     def __init__(self, store: Store, clock: Clock, rng: Random) -> None:
         super().__init__(store, clock)
@@ -87,6 +88,8 @@ class Scheduler(WatchLoop):
     def _note(self, events: Iterable[Event]) -> None:
         for event in events:
             removed = event.kind == StoreAction.KIND_REMOVE
+            if self._stuck and _may_change_bindings(event):
+                self._nodes.room += 1
             if isinstance(event.object, Task):
                 if removed:
                     self._forget_task(event.object.id)
@@ -193,7 +196,7 @@ class Scheduler(WatchLoop):
     def decide(self, tasks: Iterable[Task], now: float) -> Outcome:
         """Choose nodes; accounts for what it chose. Commits nothing."""
         outcome = Outcome()
-        groups: dict[tuple[str, int, tuple[str, ...], frozenset[str]], Group] = {}
+        groups: dict[tuple[object, ...], Group] = {}
         cluster = self._store.cluster
         strategy = cluster.spec.strategy if cluster is not None else SPREAD
         by_id = {task.id: task for task in tasks}
@@ -213,7 +216,13 @@ class Scheduler(WatchLoop):
                 adds_nothing = task.former_node_id == task.node_id or task.HasField("job_iteration")
                 self._placement.place_on(task.id, replace(demand, despite_pressure=adds_nothing), task.node_id, outcome)
                 continue
-            key = (task.service_id or task.id, task.spec_version.index, bound_volumes(task), self._avoided_by(task))
+            key = (
+                task.service_id or task.id,
+                task.spec_version.index,
+                bound_volumes(task),
+                self._avoided_by(task),
+                homes.bindings(task, self._store),
+            )
             group = groups.get(key)
             if group is None:
                 groups[key] = group = Group(self._demand_of(task, strategy), [])
@@ -237,7 +246,8 @@ class Scheduler(WatchLoop):
 
     def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
         demand = self._affinities.of(task, Demand.of(task, strategy, self._store.networks.get))
-        return replace(demand, avoided=avoided) if (avoided := self._avoided_by(task)) else demand
+        demand = homes.bound(demand, task, self._store)
+        return replace(demand, avoided=avoided) if not demand.homes and (avoided := self._avoided_by(task)) else demand
 
     def _avoided_by(self, task: Task) -> frozenset[str]:
         """A healthy task does not give way to one on an unsteady node, unless it runs there itself."""
@@ -259,7 +269,9 @@ class Scheduler(WatchLoop):
             self._note_succession(task, is_new=True)
         now = self._clock.now()
         nodes: dict[str, Node] = {}
-        for placed in self.decide(tasks.values(), now).placed:
+        # One with volumes goes through `_commit`, which writes their homes.
+        plain = [task for task in tasks.values() if not homes.follows_volumes(task, self._store)]
+        for placed in self.decide(plain, now).placed:
             task_id, info, *_ = placed
             node = self._store.nodes.get(info.id)
             if node is None or node.meta.version.index != info.version:
@@ -300,7 +312,7 @@ class Scheduler(WatchLoop):
                     dropped.append((placed, False))
                     continue
                 node = tx.nodes.get(info.id)
-                if node is None or node.meta.version.index != info.version:
+                if node is None or node.meta.version.index != info.version or not homes.claim(tx, stored, node):
                     dropped.append((placed, True))
                     continue
                 tx.require(node)
@@ -380,6 +392,20 @@ class Scheduler(WatchLoop):
 def _has_time(task: Task) -> bool:
     """Whether the task that it replaces runs on while it waits for a node."""
     return task.standby or task.on_trial
+
+
+def _may_change_bindings(event: Event) -> bool:
+    match event.object:
+        case Task() as task:
+            old = event.old
+            return (
+                bool(task.spec.container.mounts) and isinstance(old, Task) and old.desired_state != task.desired_state
+            )
+        case Service() as service:
+            return bool(service.spec.task.container.mounts)
+        case Node():
+            return event.kind == StoreAction.KIND_REMOVE
+    return True
 
 
 def _assign(task: Task, placed: Placed, now: Timestamp) -> None:

@@ -7,6 +7,7 @@ one moment, in slices, so that other work of the event loop goes on meanwhile.
 import asyncio
 from dataclasses import dataclass
 
+from flota.manager.scheduler import homes
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, FindNetwork
 from flota.manager.scheduler.nodes import NodeSet
@@ -26,10 +27,12 @@ class Picture:
     affinities: Affinities
     strategy: int = SPREAD
     find_network: FindNetwork = lambda network_id: None
+    tables: ReadTables | None = None
 
     def demand_of(self, task: Task) -> Demand:
         """What a task asks of a node."""
-        return self.affinities.of(task, Demand.of(task, self.strategy, self.find_network))  # type: ignore[arg-type]
+        demand = self.affinities.of(task, Demand.of(task, self.strategy, self.find_network))  # type: ignore[arg-type]
+        return demand if self.tables is None else homes.bound(demand, task, self.tables)
 
 
 async def picture_of(tables: ReadTables) -> Picture:
@@ -38,7 +41,7 @@ async def picture_of(tables: ReadTables) -> Picture:
     cluster = next(iter(tables.clusters), None)
     node_set = NodeSet()
     strategy = cluster.spec.strategy if cluster is not None else SPREAD
-    picture = Picture(node_set, Affinities(node_set), strategy, tables.networks.get)
+    picture = Picture(node_set, Affinities(node_set), strategy, tables.networks.get, tables)
     for at, node in enumerate(nodes):
         node_set.put_node(node)
         if at % _SLICE == _SLICE - 1:

@@ -355,6 +355,11 @@ def affinity_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
     return True
 
 
+def has_data(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+    """Whether the node has the volumes that the task follows."""
+    return nodes.has_volumes(info.id, demand.volumes) and all(info.id in home.node_ids for home in demand.homes)
+
+
 def missing_devices(demand: Demand, info: NodeInfo) -> list[str]:
     """The network devices that the demand's networks in the LAN need and a node lacks."""
     there = info.node.description.network_devices
@@ -374,7 +379,7 @@ def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
         info.ready
         and info.id not in nodes.set_aside
         and info.id not in demand.avoided
-        and (not demand.volumes or nodes.has_volumes(info.id, demand.volumes))
+        and (not (demand.volumes or demand.homes) or has_data(demand, info, nodes))
         and (not demand.constraints or node_fits(demand.constraints, info.node))
         and platform_fits(demand.platforms, info.node)
         and (not demand.devices or not missing_devices(demand, info))

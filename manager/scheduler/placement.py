@@ -128,7 +128,15 @@ class Placement:
         if self._epoch != self._nodes.epoch:
             self._trees.clear()
             self._epoch = self._nodes.epoch
-        key = (demand.constraints, demand.platforms, demand.preferences, demand.volumes, demand.devices, demand.avoided)
+        key = (
+            demand.constraints,
+            demand.platforms,
+            demand.preferences,
+            demand.volumes,
+            demand.homes,
+            demand.devices,
+            demand.avoided,
+        )
         found = self._trees.get(key)
         if found is None:
             found = self._trees[key] = self._grow(demand)

@@ -8,14 +8,18 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.specs.task_templates import expand
+from flota.specs.volume_writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
+from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
 
 StackObject = Stack | StoredRevision | StackRun | StackBatch
-StoreObject = Node | Service | Task | Network | Cluster | Secret | Config | ServiceHistory | AuditPage | StackObject
+StoreObject = (
+    Node | Service | Task | Network | Cluster | Secret | Config | ServiceHistory | AuditPage | StackObject | VolumeHome
+)
 Keys = Callable[[Any], Iterable[Hashable]]
 
 
@@ -82,6 +86,14 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
     ]
 
 
+def _volumes(service: Service) -> Iterable[str]:
+    """Names as in slot 1."""
+    if not (mounts := lasting_volumes(service.spec.task.container.mounts)):
+        return ()
+    task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=1)
+    return {expand(mount.source, task, None) for mount in mounts}
+
+
 def _member(node: Node) -> tuple[int, ...]:
     return (node.manager_status.raft_id,) if node.HasField("manager_status") else ()
 
@@ -111,6 +123,7 @@ KINDS: dict[str, Kind] = {
                 "changes_role": _is_to_change_role,
                 "address": _node_addresses,
                 "tunnel_key": _tunnel_keys,
+                "volume": lambda node: {volume.name for volume in node.description.volumes},
             },
         ),
         Kind(
@@ -122,6 +135,7 @@ KINDS: dict[str, Kind] = {
                 "secret": lambda service: _secrets(service.spec.task),
                 "config": lambda service: _configs(service.spec.task),
                 "port": _published_ports,
+                "volume": _volumes,
             },
         ),
         Kind(
@@ -150,6 +164,13 @@ KINDS: dict[str, Kind] = {
         Kind("stack_revision", StoredRevision, None, {"stack": lambda revision: (revision.stack,)}, since=4),
         Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, since=4),
         Kind("stack_batch", StackBatch, since=4),
+        Kind(
+            "volume_home",
+            VolumeHome,
+            None,
+            {"name": lambda home: (home.name,), "node": lambda home: (home.node_id,)},
+            since=4,
+        ),
     )
 }
 _WORDS: dict[type[Any], str] = {kind.message: kind.word for kind in KINDS.values()}

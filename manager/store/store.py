@@ -27,7 +27,7 @@ from flota.manager.store.transaction import Transaction
 from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1.audit_pb2 import AuditPage
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
+from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent
 
@@ -106,6 +106,7 @@ class Store:
         self.stack_revisions: Table[StoredRevision] = self._tables["stack_revision"]
         self.stack_runs: Table[StackRun] = self._tables["stack_run"]
         self.stack_batches: Table[StackBatch] = self._tables["stack_batch"]
+        self.volume_homes: Table[VolumeHome] = self._tables["volume_home"]
 
     @property
     def cluster(self) -> Cluster | None:

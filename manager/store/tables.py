@@ -9,7 +9,7 @@ from typing import Generic, Protocol, TypeVar
 
 from flota.manager.store.schema import Kind, StoreObject
 from flota.v1.audit_pb2 import AuditPage
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
+from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 
 M = TypeVar("M", bound=StoreObject)
 
@@ -140,3 +140,5 @@ class ReadTables(Protocol):
     def histories(self) -> Reader[ServiceHistory]: ...
     @property
     def audits(self) -> Reader[AuditPage]: ...
+    @property
+    def volume_homes(self) -> Reader[VolumeHome]: ...

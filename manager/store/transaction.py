@@ -12,7 +12,7 @@ from flota.manager.store.schema import KINDS, Kind, StoreObject, word_of, wrap
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task
+from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, StoreTransaction
 
@@ -82,6 +82,7 @@ class Transaction:
         self.stack_revisions: View[StoredRevision] = self._views["stack_revision"]
         self.stack_runs: View[StackRun] = self._views["stack_run"]
         self.stack_batches: View[StackBatch] = self._views["stack_batch"]
+        self.volume_homes: View[VolumeHome] = self._views["volume_home"]
         self.actions: dict[tuple[str, str], StoreAction] = {}
 
     def create(self, thing: StoreObject) -> None:

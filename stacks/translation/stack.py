@@ -10,6 +10,7 @@ from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
+from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.tree import Map, Spot
@@ -62,6 +63,8 @@ def _translate(project: Project, name: str) -> Stack:
     stack.services = _in_order(name, services, specs, spot)
     for key, service in services.items():
         _check(specs[scoped(name, key)], service, spot.of(services, key))
+        if is_made_to_stop_first(specs[scoped(name, key)]):
+            stack.warnings.append(f"service {key}: it {STOPS_FIRST}")
     _add_objects(stack, project, top)
     return stack
 

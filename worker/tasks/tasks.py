@@ -22,6 +22,7 @@ from flota.worker.tasks.controller import Controller
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal, Remembered
 from flota.worker.tasks.state_machine import COMPLETE, READY, RUNNING, STARTING, is_over
+from flota.worker.tasks.template import as_it_runs
 
 _log = structlog.get_logger("tasks")
 
@@ -181,7 +182,8 @@ class Tasks:
             self._report(assigned.id, status)
 
     def _predecessor(self, successor: Controller) -> Controller | None:
-        """A task of the same slot that still runs here although it is not wanted, or that has done the job.
+        """A task of the same slot that still runs here although it is not wanted, or that has done the job; or
+        another writer of its volumes that is stopping.
 
         Without files that both could write to, a task that starts first, or wakes its service, does not wait.
         """
@@ -196,7 +198,17 @@ class Tasks:
             same_slot = other.task.slot == task.slot and other.task.service_id == task.service_id
             if same_slot and _holds_up(other, task):
                 return other
-        return None
+        return self._stopping_writer(task) if writes else None
+
+    def _stopping_writer(self, task: Task) -> Controller | None:
+        """A task of any service that was told to stop, and may still write to a volume that `task` writes to."""
+        stopping = [other for other in self._controllers.values() if other.runs and other.ends]
+        volumes = self._written_volumes(task) if stopping else set()
+        return next((other for other in stopping if volumes & self._written_volumes(other.task)), None)
+
+    def _written_volumes(self, task: Task) -> set[str]:
+        mounts = as_it_runs(task, self._parts.node).spec.container.mounts if task.spec.container.mounts else ()
+        return {one.source for one in mounts if one.type == Mount.TYPE_VOLUME and one.source and not one.read_only}
 
     def _make(self, task: Task, known: Remembered | None) -> Controller:
         found = self._unassigned.pop(task.id, None)

@@ -118,8 +118,26 @@ async def cluster(session: Session) -> list[Finding]:
         *(await route_findings(session, nodes) if any(map(_asks_for_routes, services)) else ()),
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
+        *volumes_on_loss(stored, services),
         *clocks(tasks, names),
     ]
+
+
+def volumes_on_loss(stored: Cluster, services: Iterable[Service]) -> Iterator[Finding]:
+    """In a swarm of an earlier release, services whose task would start without its data when its node is lost."""
+    from flota.specs.volume_writers import on_loss, written_alone
+
+    exposed = sorted(
+        each.spec.annotations.name
+        for each in services
+        if any(not on_loss(mount, stored.spec) for mount in written_alone(each.spec))
+    )
+    if exposed:
+        yield warning(
+            "volumes",
+            f"after the loss of a node these start on an empty volume, or write twice to a share: {', '.join(exposed)}",
+            "flota swarm update --volume-on-loss wait",
+        )
 
 
 def nodes_found(nodes: list[Node]) -> Iterator[Finding]:

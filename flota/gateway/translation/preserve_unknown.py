@@ -16,6 +16,8 @@ def keep_swarm_unknown_to_docker(asked: ClusterSpec, given: Fields, stored: Clus
         asked.rebalance = stored.rebalance
     if not given.has("LostAfter") and stored.HasField("lost_after"):
         asked.lost_after.CopyFrom(stored.lost_after)
+    if not given.has("VolumeOnLoss"):
+        asked.volume_on_loss = stored.volume_on_loss
     if not given.has("Acme") and stored.HasField("acme"):
         asked.acme.CopyFrom(stored.acme)
     if not given.has("FloatingAddresses"):

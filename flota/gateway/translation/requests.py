@@ -195,6 +195,7 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
     if given.has("LostAfter"):
         from_json(given.part("LostAfter"), spec.lost_after)
     spec.rebalance = given.choice("Rebalance", types.RebalancePolicy)
+    spec.volume_on_loss = given.choice("VolumeOnLoss", types.OnLoss)
     return spec
 
 

@@ -363,6 +363,7 @@ def cluster(cluster: objects.Cluster) -> Json:
             Strategy=word_of(types.PlacementStrategy, spec.strategy) if spec.strategy else None,
             Rebalance=word_of(types.RebalancePolicy, spec.rebalance) if spec.rebalance else None,
             LostAfter=to_json(spec.lost_after) or None,
+            VolumeOnLoss=word_of(types.OnLoss, spec.volume_on_loss) if spec.volume_on_loss else None,
             EncryptNetworks=spec.encryption.encrypt_networks or None,
             DashboardPort=spec.dashboard.port or None,
             AllowedRegistries=list(spec.allowed_registries) or None,

@@ -12,7 +12,7 @@ from flota.specs.rules.routes import HOST, MOST_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
 from flota.specs.words import check_word
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
-from flota.v1.types_pb2 import Placement, PlacementStrategy, RebalancePolicy
+from flota.v1.types_pb2 import OnLoss, Placement, PlacementStrategy, RebalancePolicy
 
 # SwarmKit's minimum; renewal happens between half and four fifths of it.
 MIN_CERTIFICATE_SECONDS = 3600
@@ -37,6 +37,8 @@ def check_policies(spec: ClusterSpec) -> None:
 def check_cluster_spec(spec: ClusterSpec) -> None:
     """Raises SpecError."""
     check_policies(spec)
+    if spec.volume_on_loss:
+        check_word("volume_on_loss", "volume on-loss", spec.volume_on_loss, OnLoss)
     check_annotations(spec.annotations)
     with within("acme"):
         _check_acme(spec.acme)

@@ -11,7 +11,7 @@ from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.rules.images import check_image
 from flota.specs.rules.templates import check_template
 from flota.specs.words import check_word
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, OnLoss
 
 # A volume is a directory with its name, so this has the limit of file names.
 _LONGEST_NAME = 255
@@ -53,6 +53,8 @@ def check_form(mount: Mount) -> None:
     if mount.image_subpath and mount.type != Mount.TYPE_IMAGE:
         raise SpecError("type", f"mount {mount.target}: image options go with images only")
     check_word("bind_propagation", "mount propagation", mount.bind_propagation, Mount.Propagation)
+    if mount.volume_on_loss:
+        _check_on_loss(mount)
     if mount.type == Mount.TYPE_BIND:
         if not mount.source.startswith(("/", "{{")):
             raise SpecError.of("source", "bind mount source", mount.source, ABSOLUTE_SOURCE)
@@ -68,6 +70,14 @@ def check_form(mount: Mount) -> None:
         _check_image(mount)
     else:
         check_word("type", "mount type", mount.type, Mount.Type)
+
+
+def _check_on_loss(mount: Mount) -> None:
+    check_word("volume_on_loss", "on-loss", mount.volume_on_loss, OnLoss)
+    if mount.type != Mount.TYPE_VOLUME or not mount.source:
+        raise SpecError("volume_on_loss", f"mount {mount.target}: on-loss needs a volume with a name (source=NAME)")
+    if mount.volume_node_affinity and mount.volume_on_loss == OnLoss.ON_LOSS_EMPTY:
+        raise SpecError("volume_on_loss", f"mount {mount.target}: on-loss=empty contradicts affinity=node")
 
 
 def _check_volume(mount: Mount) -> None:

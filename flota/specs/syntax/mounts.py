@@ -10,10 +10,12 @@ from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_for
 from flota.specs.syntax.pairs import read_pairs
 from flota.specs.syntax.units import parse_size
 from flota.specs.words import read_word, word, words
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, OnLoss
 
 # A flota extension of Compose files: tasks run on the node that has the volume.
 AFFINITY = "x-affinity"
+# Another one: whether a task waits for its volume's node, or starts without its data.
+ON_LOSS = "x-on-loss"
 # Handling of mounts below a bind's source: included, and read-only like the bind (enabled, readonly) or not.
 RECURSIVE = ("enabled", "disabled", "writable", "readonly")
 _SYNONYMS = {
@@ -26,7 +28,7 @@ _SYNONYMS = {
 _KEYS = (
     *("type", "source", "target", "readonly", "consistency", "bind-propagation", "bind-nonrecursive", "bind-recursive"),
     *("bind-create-src", "volume-driver", "volume-opt", "volume-label", "volume-nocopy", "volume-subpath"),
-    *("tmpfs-size", "tmpfs-mode", "image-subpath", "affinity"),
+    *("tmpfs-size", "tmpfs-mode", "image-subpath", "affinity", "on-loss"),
 )
 # These may stand without a value.
 _ALONE = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-source", "bind-create-src")
@@ -110,6 +112,8 @@ def _set(mount: Mount, key: str, value: str, whole: str) -> None:
             if value != "node":
                 raise BadValue(whole, f"the affinity {value!r} is not node")
             mount.volume_node_affinity = True
+        case "on-loss":
+            mount.volume_on_loss = read_word(OnLoss, value, "on-loss", whole)
         case "image-subpath":
             mount.image_subpath = value
         case "tmpfs-size":

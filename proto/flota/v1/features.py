@@ -13,6 +13,7 @@
 | 4 | stacks, their revisions and runs |
 | 4 | routers of labels, single sign-on and further options of routes; trusted proxies |
 | 4 | ACME: external account binding, profiles, retries of hosts |
+| 4 | homes of volumes; `on-loss` of mounts and of the swarm |
 """
 
 LEVEL = 4

@@ -1385,3 +1385,49 @@ class CertificateRetry(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CertificateRetry: _TypeAlias = CertificateRetry  # noqa: Y015
+
+@_typing.final
+class VolumeHome(_message.Message):
+    """VolumeHome says which node has the data of a local volume with one writer (docs/volumes.md)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    WRITERS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    name: _builtins.str
+    """The volume's. Services that wrote to one name on different nodes before there were homes have a home each."""
+    node_id: _builtins.str
+    hostname: _builtins.str
+    """Of that node, for when it has been removed."""
+    epoch: _builtins.int
+    """Begins with 1, and rises with every change of node_id. Of two directories, that of the higher epoch is the newer."""
+    @_builtins.property
+    def meta(self) -> _types_pb2.Meta: ...
+    @_builtins.property
+    def writers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names of the services that have been its writer."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        meta: _types_pb2.Meta | None = ...,
+        name: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        writers: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "id", b"id", "meta", b"meta", "name", b"name", "node_id", b"node_id", "writers", b"writers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeHome: _TypeAlias = VolumeHome  # noqa: Y015

@@ -43,6 +43,7 @@ class Object(_message.Message):
     STACK_REVISION_FIELD_NUMBER: _builtins.int
     STACK_RUN_FIELD_NUMBER: _builtins.int
     STACK_BATCH_FIELD_NUMBER: _builtins.int
+    VOLUME_HOME_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def node(self) -> _objects_pb2.Node: ...
     @_builtins.property
@@ -69,6 +70,8 @@ class Object(_message.Message):
     def stack_run(self) -> _stack_pb2.StackRun: ...
     @_builtins.property
     def stack_batch(self) -> _stack_pb2.StackBatch: ...
+    @_builtins.property
+    def volume_home(self) -> _objects_pb2.VolumeHome: ...
     def __init__(
         self,
         *,
@@ -85,12 +88,13 @@ class Object(_message.Message):
         stack_revision: _stack_pb2.StoredRevision | None = ...,
         stack_run: _stack_pb2.StackRun | None = ...,
         stack_batch: _stack_pb2.StackBatch | None = ...,
+        volume_home: _objects_pb2.VolumeHome | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "stack", "stack_revision", "stack_run", "stack_batch"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

@@ -204,6 +204,26 @@ REBALANCE_POLICY_ALWAYS: RebalancePolicy.ValueType  # 3
 """Whenever moving tasks makes them more even."""
 Global___RebalancePolicy: _TypeAlias = RebalancePolicy  # noqa: Y015
 
+class _OnLoss:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _OnLossEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnLoss.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ON_LOSS_UNSPECIFIED: _OnLoss.ValueType  # 0
+    ON_LOSS_WAIT: _OnLoss.ValueType  # 1
+    ON_LOSS_EMPTY: _OnLoss.ValueType  # 2
+    """It starts on another node, without its data: Swarm's rule."""
+
+class OnLoss(_OnLoss, metaclass=_OnLossEnumTypeWrapper):
+    """OnLoss says what the only writer of a volume does when it cannot run where its data is."""
+
+ON_LOSS_UNSPECIFIED: OnLoss.ValueType  # 0
+ON_LOSS_WAIT: OnLoss.ValueType  # 1
+ON_LOSS_EMPTY: OnLoss.ValueType  # 2
+"""It starts on another node, without its data: Swarm's rule."""
+Global___OnLoss: _TypeAlias = OnLoss  # noqa: Y015
+
 class _ConfigChange:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -945,6 +965,7 @@ class Mount(_message.Message):
     BIND_WRITABLE_BELOW_FIELD_NUMBER: _builtins.int
     TMPFS_OPTIONS_FIELD_NUMBER: _builtins.int
     IMAGE_SUBPATH_FIELD_NUMBER: _builtins.int
+    VOLUME_ON_LOSS_FIELD_NUMBER: _builtins.int
     type: Global___Mount.Type.ValueType
     source: _builtins.str
     """A path of the node (bind), a volume's name (volume; empty = anonymous), nothing (tmpfs), an image's name (image)."""
@@ -968,6 +989,8 @@ class Mount(_message.Message):
     """What is mounted below a read-only bind can be written to; otherwise that is read-only, too (Linux 5.12)."""
     image_subpath: _builtins.str
     """Only this part of the image."""
+    volume_on_loss: Global___OnLoss.ValueType
+    """Only a named volume. Unspecified = wait with volume_node_affinity, else as the swarm says."""
     @_builtins.property
     def volume_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -998,10 +1021,11 @@ class Mount(_message.Message):
         bind_writable_below: _builtins.bool = ...,
         tmpfs_options: _abc.Iterable[_builtins.str] | None = ...,
         image_subpath: _builtins.str = ...,
+        volume_on_loss: Global___OnLoss.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["volume_driver", b"volume_driver"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_create_source", b"bind_create_source", "bind_nonrecursive", b"bind_nonrecursive", "bind_propagation", b"bind_propagation", "bind_writable_below", b"bind_writable_below", "image_subpath", b"image_subpath", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_options", b"tmpfs_options", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_nocopy", b"volume_nocopy", "volume_node_affinity", b"volume_node_affinity", "volume_subpath", b"volume_subpath"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_create_source", b"bind_create_source", "bind_nonrecursive", b"bind_nonrecursive", "bind_propagation", b"bind_propagation", "bind_writable_below", b"bind_writable_below", "image_subpath", b"image_subpath", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_options", b"tmpfs_options", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_nocopy", b"volume_nocopy", "volume_node_affinity", b"volume_node_affinity", "volume_on_loss", b"volume_on_loss", "volume_subpath", b"volume_subpath"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

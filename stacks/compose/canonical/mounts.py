@@ -7,6 +7,7 @@ from typing import Any
 from flota.specs.errors import BadValue
 from flota.specs.syntax.mounts import (
     AFFINITY,
+    ON_LOSS,
     absolute,
     check_mount,
     parse_short_tmpfs,
@@ -28,11 +29,11 @@ from flota.stacks.compose.canonical.leaves import (
 )
 from flota.stacks.compose.notes import note
 from flota.stacks.compose.tree import Items, Map, Spot
-from flota.v1.types_pb2 import Mount
+from flota.v1.types_pb2 import Mount, OnLoss
 
 _BIND: Reader = fields({"propagation": same, "create_host_path": flag, "recursive": same, "selinux": same})
 _IMAGE: Reader = fields({"subpath": text})
-_VOLUME: Reader = fields({"labels": pairs(), "nocopy": flag, "subpath": text, AFFINITY: same})
+_VOLUME: Reader = fields({"labels": pairs(), "nocopy": flag, "subpath": text, AFFINITY: same, ON_LOSS: text})
 
 
 def mounts(folder: str) -> Reader:
@@ -101,6 +102,8 @@ def _long_mount(entry: Map, folder: str, spot: Spot) -> Map:
     affinity = entry.get("volume", {}).get(AFFINITY, "node")
     if affinity != "node":
         spot.of(entry, "volume").of(entry["volume"], AFFINITY).fail(f"the affinity {affinity!r} is not node")
+    if (rule := entry.get("volume", {}).get(ON_LOSS, "wait")) not in words(OnLoss):
+        spot.of(entry, "volume").of(entry["volume"], ON_LOSS).fail(f"on-loss {rule!r} is neither wait nor empty")
     if "read_only" in entry:
         entry["read_only"] = flag(entry["read_only"], spot.of(entry, "read_only"))
     return entry
@@ -121,6 +124,8 @@ def mount_of(entry: Map) -> Mount:
     mount.volume_nocopy = volume.get("nocopy", False)
     mount.volume_subpath = volume.get("subpath", "")
     mount.volume_node_affinity = AFFINITY in volume
+    if ON_LOSS in volume:
+        mount.volume_on_loss = words(OnLoss)[volume[ON_LOSS]]
     mount.volume_labels.update(volume.get("labels", {}))
     mount.image_subpath = entry.get("image", {}).get("subpath", "")
     mount.tmpfs_size_bytes = int(tmpfs.get("size", 0))

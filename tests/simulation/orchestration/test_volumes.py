@@ -88,12 +88,12 @@ def test_a_volume_that_was_removed_binds_nobody_any_longer() -> None:
         async with World(5).alive(3) as world:
             holder, other = list(world.agents)[:2]
             await report(world, holder, "data")
-            db = await world.create(database(1, "data"))
-            await world.until(lambda: nodes_of(world, db) == [holder])
+            db = await world.create(database(2, "data"))
+            await world.until(lambda: nodes_of(world, db) == [holder] * 2)
             await world.kill(holder)
             await world.until(lambda: any(t.status.state == PENDING for t in world.tasks(db)))
             await world.change_node(holder, lambda node: node.description.ClearField("volumes"))
-            await world.until(lambda: bool(nodes_of(world, db)) and nodes_of(world, db) != [holder])
+            await world.until(lambda: bool(nodes_of(world, db)) and holder not in nodes_of(world, db))
             assert other in world.agents
 
     run(story())

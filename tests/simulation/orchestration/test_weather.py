@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 
+from flota.manager.orchestrator import update_status
 from flota.specs.service_tasks import is_job, place_of
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, TaskState, UpdateConfig
 from tests.simulation.orchestration.machines import Machine
@@ -58,6 +59,14 @@ class Storm:
 
     async def end(self) -> None:
         await asyncio.gather(*self._under_way)
+
+    async def resume_updates(self) -> None:
+        """A crash by chance within the monitor time pauses an update, as it should."""
+        for service in list(self.world.store.services):
+            if update_status.is_paused(service):
+                await self.world.change(
+                    service.id, lambda one: one.CopyFrom(update_status.resumed(one, self.world.clock.now()))
+                )
 
     async def _a_while(self) -> None:
         await asyncio.sleep(self.rng.choice([1, 2.5, 4, 10, 20, 40]) * self.rng.uniform(0.8, 1.2))
@@ -170,6 +179,7 @@ async def weather(seed: int) -> None:
             await asyncio.sleep(2)
             if is_calm(world):
                 return
+            await storm.resume_updates()
         raise AssertionError(f"no calm after the storm:\n{world.picture()}")
 
 

@@ -1,0 +1,233 @@
+"""Homes of volumes (docs/volumes.md), judged by what the machines do: never two writers, never an older copy."""
+
+import asyncio
+import math
+from collections import defaultdict
+
+import pytest
+
+from flota.manager.control.tasks import shown_with_node
+from flota.manager.orchestrator import lost_nodes, update_plan
+from flota.manager.scheduler import homes
+from flota.v1.objects_pb2 import Cluster
+from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, Volume
+from flota.worker.tasks.tasks import Tasks
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.orchestration.test_silence import away, story
+from tests.simulation.orchestration.test_weather import Storm, is_calm
+from tests.simulation.orchestration.weather import Weather
+from tests.simulation.orchestration.world import Faults
+from tests.simulation.virtual_time import run
+
+WAIT, EMPTY = OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_EMPTY
+DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
+
+
+async def set_swarm(world: Weather, *, on_loss=WAIT, level=4) -> None:
+    def change(tx) -> None:
+        cluster = Cluster()
+        cluster.CopyFrom(next(iter(tx.clusters)))
+        cluster.spec.volume_on_loss, cluster.feature_level = on_loss, level
+        tx.update(cluster)
+
+    await world.store.update(change)
+
+
+def database(world: Weather, name: str, source: str = "data", replicas: int = 1, on=None, **mount):
+    spec = world.spec(name, replicas, on=on)
+    spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, source=source, target="/data", **mount)
+    return spec
+
+
+async def report(world: Weather, machine, name: str = "data") -> None:
+    await world.change_node(machine.id, lambda node: node.description.volumes.append(Volume(name=name)))
+
+
+def machines(world: Weather, service_id: str) -> list:
+    return [program.machine for program in world.programs(service_id)]
+
+
+def errors(world: Weather, service_id: str) -> str:
+    return " ".join(shown_with_node(task, world.store).status.error for task in world.tasks(service_id))
+
+
+async def update(world: Weather, service_id: str, change=lambda spec: spec.task.container.env.append("A=1")) -> None:
+    await world.update(service_id, change)
+    await asyncio.sleep(15)
+
+
+def check_data(world: Weather) -> None:
+    """Every program that has ever mounted a volume, in the order of their starts."""
+    by_volume = defaultdict(list)
+    for program in world.promises.programs:
+        for mount in program.task.spec.container.mounts:
+            by_volume[mount.source].append((program, mount))
+    for name, uses in by_volume.items():
+        if not uses[0][1].volume_driver.options:
+            assert len({program.machine for program, _ in uses}) == 1, f"{name}: another directory was used"
+        free_from = -math.inf
+        for program in (program for program, mount in uses if not mount.read_only):
+            assert program.started >= free_from, f"{name}: two writers"
+            free_from = math.inf if program.ended is None else program.ended
+
+
+async def weather(seed: int) -> None:
+    world = Weather(seed, Faults(stop=(0.01, 5.0), crash_after=200.0 if seed % 3 == 2 else 0.0))
+    world.ledger.latency, world.ledger.fails = (0.001, 0.02), 0.02
+    async with world.alive(4):
+        await set_swarm(world)
+        storm = Storm(world)
+        db, share = database(world, "db"), database(world, "files", "share")
+        share.task.container.mounts[0].volume_driver.options.update(type="nfs", device=":/export")
+        for spec in (db, share):
+            spec.update.order = spec.rollback.order = UpdateConfig.ORDER_START_FIRST
+            spec.rebalance = RebalancePolicy.REBALANCE_POLICY_ON_JOIN
+        for spec in (db, database(world, "reader", replicas=2, read_only=True), share):
+            storm.services.append(await world.create(spec))
+        storm.services.append(await world.create(database(world, "shard", "shard-{{.Task.Slot}}", 3)))
+        await asyncio.sleep(3)
+        for machine in world.machines:
+            # Every node has an older directory.
+            await report(world, machine)
+        drain = storm.drain
+
+        async def drain_on_odd_seeds(machine) -> None:
+            # A drain of a silent node says that it is dead: these seeds have no share.
+            if seed % 2:
+                await drain(machine)
+
+        storm.drain = drain_on_odd_seeds
+        if seed % 2:
+            await world.remove(storm.services.pop(2))
+        for service_id in storm.services:
+            await update(world, service_id)
+            check_data(world)
+        for _ in range(25):
+            check_data(world)
+            storm.act()
+            await asyncio.sleep(storm.rng.expovariate(1 / 6.0))
+        await storm.end()
+        world.faults.crash_after = 0.0
+        for _ in range(120):
+            await asyncio.sleep(2)
+            if is_calm(world):
+                break
+            await storm.resume_updates()
+        check_data(world)
+        assert is_calm(world), world.picture()
+        assert {home.epoch for home in world.store.volume_homes} == {1}
+
+
+@pytest.mark.parametrize("seed", seeds(3))
+def test_one_writer_and_one_directory_in_any_weather(seed: int) -> None:
+    run(weather(seed))
+
+
+BUGS = {
+    "ForgetsHomes": (homes, "bindings", lambda *_: ()),
+    "TakesAnyCopy": (homes, "_places", lambda name, _, __, tables: homes._hostnames(tables.nodes.by("volume", name))),
+    "ReplacesASilentWriter": (lost_nodes, "_awaited_volume", lambda *_: ""),
+    "StartsFirst": (update_plan, "starts_first", lambda spec, config: True),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_weather_finds_the_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*BUGS[bug])
+    for seed in range(2, 40, 2):
+        try:
+            run(weather(seed))
+        except* AssertionError as errors:
+            found = str(errors.exceptions)
+        else:
+            continue
+        if "two writers" in found or "another directory" in found:
+            return
+    pytest.fail(f"no seed showed {bug}")
+
+
+@story(3)
+async def test_a_task_waits_for_its_home_and_says_so(world: Weather) -> None:
+    await set_swarm(world)
+    db = await world.deploy(database(world, "db"))
+    [home] = machines(world, db)
+    await home.lose_power()
+    await asyncio.sleep(100)
+    assert "is silent: waiting for it, as the task is the only writer of volume data" in errors(world, db)
+    await world.set_availability(home.id, DRAIN)
+    await asyncio.sleep(20)
+    assert "waits for volume data on node" in errors(world, db)
+    await world.store.update(lambda tx: tx.remove(tx.nodes.get(home.id)))
+    await asyncio.sleep(20)
+    assert "that node was removed" in errors(world, db)
+    assert len(world.runs(db)) == 1
+    await update(world, db, lambda spec: setattr(spec.task.container.mounts[0], "volume_on_loss", EMPTY))
+    assert [(one.node_id, one.epoch) for one in world.store.volume_homes] == [(machines(world, db)[0].id, 2)]
+
+
+@story(3)
+async def test_a_node_that_joins_again_gets_its_homes_back(world: Weather) -> None:
+    await set_swarm(world)
+    db = await world.deploy(database(world, "db"))
+    [home] = machines(world, db)
+    hostname = world.store.nodes.get(home.id).description.hostname
+    await home.lose_power()
+    await world.store.update(lambda tx: tx.remove(tx.nodes.get(home.id)))
+    again = await world.add_node()
+    await world.change_node(again, lambda node: setattr(node.description, "hostname", hostname))
+    await report(world, world.machines[-1])
+    await asyncio.sleep(20)
+    assert machines(world, db) == [world.machines[-1]]
+
+
+@story(3)
+async def test_a_swarm_of_an_earlier_release_starts_empty_only_when_the_home_is_lost(world: Weather) -> None:
+    await set_swarm(world, on_loss=0, level=3)
+    # These rules rest on standby tasks, which level 3 lacks.
+    world.promises._update_rules.broken = list
+    first, second, _ = world.machines
+    for machine in world.machines:
+        await report(world, machine)
+    one, two = [await world.deploy(database(world, name, on=on)) for name, on in (("one", first), ("two", second))]
+    await update(world, one, lambda spec: spec.task.ClearField("placement"))
+    await update(world, one)
+    await set_swarm(world, on_loss=0)
+    await update(world, two)
+    await away(6, first)
+    await update(world, one)
+    assert {program.machine for program in world.runs(one)} == {first}
+    assert machines(world, two) == [second]
+    assert {(home.node_id, *home.writers) for home in world.store.volume_homes} == {
+        (first.id, "one"),
+        (second.id, "two"),
+    }
+    await first.lose_power()
+    await asyncio.sleep(30)
+    [stand_in] = machines(world, one)
+    first.boot()
+    await update(world, one)
+    assert machines(world, one) == [stand_in]
+
+
+@story(3)
+async def test_scaled_up_replicas_spread_and_the_one_at_home_stays(world: Weather) -> None:
+    await set_swarm(world)
+    db = await world.deploy(database(world, "db"))
+    [home] = machines(world, db)
+    for replicas in (3, 1, 0, 1):
+        await update(world, db, lambda spec, replicas=replicas: setattr(spec.replicated, "replicas", replicas))
+        assert len(set(machines(world, db))) == replicas
+        assert home in machines(world, db) or not replicas
+
+
+@pytest.mark.parametrize("waits", [True, False])
+@story(1)
+async def test_no_writer_starts_while_another_services_stops(world: Weather, waits, monkeypatch) -> None:
+    if not waits:
+        monkeypatch.setattr(Tasks, "_stopping_writer", lambda *_: None)
+    world.faults.stop = (8.0, 8.0)
+    old = await world.deploy(database(world, "old"))
+    await world.remove(old)
+    new = await world.deploy(database(world, "new"))
+    await asyncio.sleep(10)
+    assert (world.runs(new)[0].started >= world.runs(old)[0].ended) == waits
