@@ -183,17 +183,18 @@ def may_start_at(task: Task, slot: Iterable[Task], node_of: NodeOf) -> float:
     if task.standby and any(one.id != task.id and one.desired_state <= TaskState.TASK_STATE_RUNNING for one in slot):
         return math.inf
     earliest = seconds(task.not_before) if task.HasField("not_before") else 0.0
-    return max([earliest, *map(_gone_by, stopping(task.id, slot, node_of))])
+    return max([earliest, *(_gone_by(one, node_of(one.node_id)) for one in stopping(task.id, slot, node_of))])
 
 
-def _gone_by(task: Task) -> float:
+def _gone_by(task: Task, node: Node | None) -> float:
     """When a task that was told to stop counts as gone even if its node, which is there, never says so."""
     container = task.spec.container
     grace = float(STOP_GRACE_SECONDS)
     if container.HasField("stop_grace_period"):
         grace = container.stop_grace_period.seconds + container.stop_grace_period.nanos / 1e9
-    # It was written last when it was told to stop, or said something later.
-    return seconds(task.meta.updated_at) + grace + STOP_TIMEOUT
+    # It was written last when it was told to stop, or later. A node that was away hears of it on its return.
+    told = max(seconds(task.meta.updated_at), seconds(node.status.since) if node is not None else 0.0)
+    return told + grace + STOP_TIMEOUT
 
 
 def stopping(task_id: str, slot: Iterable[Task], node_of: NodeOf) -> list[Task]:

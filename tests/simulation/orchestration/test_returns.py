@@ -100,6 +100,21 @@ async def test_a_drain_stops_no_task_because_the_only_other_node_is_silent(world
     assert not world.programs(service_id)
 
 
+@story(2)
+async def test_a_task_that_hears_late_that_it_is_to_stop_has_its_grace_before_its_successor(world: Weather) -> None:
+    spec = world.spec("db")
+    spec.lost_after.never = True
+    service_id = await world.deploy(spec)
+    [program] = world.programs(service_id)
+    world.faults.stop = (5.0, 5.0)
+    program.machine.cut()
+    await world.set_availability(program.machine.id, _DRAIN)
+    await away(100, program.machine)
+    await asyncio.sleep(5)
+    [successor] = world.programs(service_id)
+    assert successor.started >= program.ended
+
+
 @pytest.mark.parametrize("in_order", [False, True])
 @story(2)
 async def test_only_a_drain_after_the_silence_says_that_a_node_is_dead(world: Weather, in_order) -> None:
