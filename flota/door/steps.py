@@ -228,11 +228,14 @@ def _to_https(step: RouteStep) -> Iterator[str]:
 def _max_body(size: int) -> list[str]:
     """A body that does not announce its length is refused. In HTTP/2 only its first byte shows that there is one."""
     unannounced = "{ req.ver 2.0 } !{ req.fhdr(content-length) -m found } !{ req.fhdr(upgrade) -m found }"
+    too_large, has_body = f"{{ req.hdr_val(content-length) gt {size} }}", f"{unannounced} {{ req.body_len gt 0 }}"
     return [
-        f"deny deny_status 413 if {{ req.hdr_val(content-length) gt {size} }}",
-        "deny deny_status 413 if { req.fhdr(transfer-encoding) -m found }",
         f"wait-for-body time 15s at-least 1 if {unannounced}",
-        f"deny deny_status 413 if {unannounced} {{ req.body_len gt 0 }}",
+        # HAProxy 2.6 cancels a stream that is still being sent, and clients then miss the answer. So let the body
+        # end first, as far as it fits into the buffer.
+        f"wait-for-body time 5s if {{ req.ver 2.0 }} {too_large} || {has_body}",
+        f"deny deny_status 413 if {too_large} || {has_body}",
+        "deny deny_status 413 if { req.fhdr(transfer-encoding) -m found }",
     ]
 
 
