@@ -21,6 +21,7 @@ from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.routes import routed_with
 from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
+from flota.manager.operations.stack_revisions import check_revision
 from flota.manager.store import Reader, Transaction, View
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, InvalidArgument
@@ -89,6 +90,8 @@ def create_file(
         _check_door_config(spec.annotations, spec.data)
     if (holder := kind.view(tx).by_name(name)) is not None:
         raise AlreadyExists(f"{kind.word} name {name!r} is taken by {kind.word} {holder.id}")
+    if isinstance(made, Config):
+        check_revision(tx, op, made)
     tx.create(made)
     return made
 
@@ -122,6 +125,8 @@ def relabel_file(
         _check_purpose(annotations, changed.spec.data)
     if kind.word == CONFIG.word and annotations.labels.get(PURPOSE) != stored.spec.annotations.labels.get(PURPOSE):
         _check_door_config(annotations, changed.spec.data)
+    if isinstance(changed, Config):
+        check_revision(tx, op, changed, stored)
     if changed != stored:
         tx.update(changed)
     return changed

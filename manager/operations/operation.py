@@ -68,8 +68,8 @@ class Operation:
         self.claim, self.claims, self.rng = claim, shared.claims, shared.rng
         self.manager_addresses = shared.manager_addresses
         self.proofs: Proofs = {}
-        # Images whose optional proof failed → whether they are certainly unsigned.
-        self.unproven: dict[Wanted, bool] = {}
+        # Images whose optional proof failed.
+        self.unproven: set[Wanted] = set()
         self._commits_unlocked = False
         # What the current attempt has done, or is doing.
         self._actions: list[Action] = []
@@ -179,10 +179,10 @@ class Operation:
                     if self._shared.registry is None:
                         raise
                     await prove(needed, self._shared.registry.signatures, self.proofs)
-                except FlotaError as error:
+                except FlotaError:
                     if not needed.optional:
                         raise
-                    self.unproven[needed.wanted] = isinstance(error, InvalidArgument)
+                    self.unproven.add(needed.wanted)
 
 
 async def commit(store: Store, change: Callable[[Transaction], R]) -> R:

@@ -53,7 +53,7 @@ def _removed_reference(tx: Transaction, spec: ServiceSpec) -> str:
 def has_unsigned_target(tx: Transaction, op: Operation, service: Service) -> bool:
     """Whether a failure of this update would bring back an image that lacks its signature. Raises Unproven.
 
-    A registry that does not answer must not cost the service its rollback.
+    A signature that cannot be fetched counts as missing: the update then pauses when it fails.
     """
     if service.spec.update.failure_action != UpdateConfig.FAILURE_ACTION_ROLLBACK:
         return False
@@ -65,4 +65,4 @@ def has_unsigned_target(tx: Transaction, op: Operation, service: Service) -> boo
         if wanted not in op.proofs and wanted not in op.unproven:
             login = container.registry_auth if same_registry(wanted.image, container.image) else ""
             raise Unproven(wanted, login, optional=True)
-    return any(op.unproven.get(wanted) for wanted in images)
+    return any(wanted not in op.proofs for wanted in images)

@@ -228,6 +228,20 @@ def remove_service(tx: Transaction, op: Operation, reference: str) -> None:
         tx.remove(history)
 
 
+def check_may_deploy(tx: Transaction, op: Operation, spec: ServiceSpec) -> None:
+    """The caller has the rights to store `spec` under its name. Raises InvalidArgument, NotFound, PermissionDenied."""
+    check_service(spec)
+    caller, stored = op.caller_in(tx), tx.services.by_name(spec.annotations.name)
+    resolved, before = ServiceSpec(), stored.spec if stored is not None else None
+    resolved.CopyFrom(with_defaults(spec))
+    if before is not None:
+        check_stack(caller, stack_of(before.annotations), f"the service {spec.annotations.name}")
+        resolved.task.container.registry_auth = login_for(spec, before)
+    _complete(tx, op, resolved, before)
+    check_service_change(tx, caller, resolved, before)
+    check_cluster_stays_reachable(tx, caller, resolved, before, op.manager_addresses())
+
+
 def _stored(tx: Transaction, op: Operation, call: str, reference: str) -> Service:
     """The service that `call` is about to change. Raises NotFound, PermissionDenied."""
     service = find(tx.services, "service", reference)

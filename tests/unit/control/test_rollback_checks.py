@@ -45,10 +45,10 @@ async def test_not_to_a_removed_secret(swarm):
         (f"example.com/app@{ONE}", True, True),
         (f"example.com/app@{ONE}", False, False),
         ("example.com/app", True, False),
-        (f"example.com/gone@{ONE}", False, True),
+        (f"example.com/gone@{ONE}", False, False),
     ],
 )
-async def test_only_to_a_signed_digest_unless_the_registry_is_silent(swarm, image, signed, allowed):
+async def test_only_to_a_signed_digest(swarm, image, signed, allowed):
     key = SigningKey()
     swarm.operations.registry = registry = Registry()
     registry.signed = {ONE: [key.sign(ONE)]} if signed else {}

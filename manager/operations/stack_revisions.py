@@ -1,0 +1,41 @@
+"""Judges a stack's revision that a client writes as a config: a rollback applies it with another user's rights."""
+
+from flota.manager.access.fields import admin_fields
+from flota.manager.access.permissions import check_annotations_change, is_admin, needs_role
+from flota.manager.operations.operation import Operation
+from flota.manager.operations.services import check_may_deploy
+from flota.manager.store import Transaction
+from flota.rpc.auth.callers import Caller
+from flota.stacks.records import from_config, unpack
+from flota.v1.objects_pb2 import Config
+from flota.v1.specs_pb2 import NetworkSpec
+
+
+def check_revision(tx: Transaction, op: Operation, config: Config, before: Config | None = None) -> None:
+    """A config that becomes a revision holds only what its writer could deploy now. Raises what a deploy raises.
+
+    Clients write the revision after its services, so an admin's holds that the deploy left alone pass.
+    """
+    caller, stored = op.caller_in(tx), from_config(config)
+    if stored is None or is_admin(caller):
+        return
+    if before is not None and (earlier := from_config(before)) is not None and earlier.stack == stored.stack:
+        return
+    if (revision := unpack(stored.content)) is None:
+        # Nobody can roll back to it.
+        return
+    for network in revision.networks:
+        _check_network(tx, caller, network)
+    for service in revision.services:
+        check_may_deploy(tx, op, service)
+
+
+def _check_network(tx: Transaction, caller: Caller, spec: NetworkSpec) -> None:
+    found = tx.networks.by_name(spec.annotations.name)
+    check_annotations_change(tx, caller, "network", spec.annotations, found.spec.annotations if found else None)
+    if found is not None and (found.spec.driver, found.spec.ingress) == (spec.driver, spec.ingress):
+        return
+    if spec.ingress or spec.driver.name in ("host", "macvlan", "ipvlan"):
+        raise needs_role(caller, f"a revision with the network {spec.annotations.name}")
+    for field in admin_fields(spec):
+        raise needs_role(caller, field)
