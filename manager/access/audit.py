@@ -176,6 +176,13 @@ class Audit(audit_pb2_grpc.AuditServicer):
         return task_name(task) if task is not None else name
 
 
+def write_own(tx: Transaction, id: str, action: Action, at: float) -> None:
+    """Add the record of a change that the leader makes by itself to the transaction that makes it."""
+    if any(cluster.feature_level >= _LEVEL for cluster in tx.clusters):
+        record = AuditRecord(at=timestamp(at), who="leader", call=action.call, subject=_short(action.subject))
+        tx.create(AuditPage(id=id, records=[record]))
+
+
 def write(tx: Transaction, records: Iterable[AuditRecord]) -> bool:
     """Merge `records` and the pages that are not full into full ones, and drop the oldest pages beyond PAGES.
 

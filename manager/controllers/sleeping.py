@@ -5,13 +5,14 @@ counts from when it began. While it has not heard of a node, which may have had 
 The orchestrator does the rest: a service that is asleep wants no tasks (`is_idle`).
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import structlog
 
-from flota.manager.clock import Clock, seconds, timestamp
-from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
+from flota.manager.clock import Clock, seconds
+from flota.manager.operations.sleep import put_to_sleep, wake
+from flota.manager.store import Event, ReadTables, Store, StoreError
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.service_tasks import is_idle
@@ -20,10 +21,9 @@ from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
 from flota.v1.front_door import report_interval
 from flota.v1.objects_pb2 import Service
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import NodeState, TaskState, UpdateStatus
+from flota.v1.types_pb2 import NodeState, TaskState
 
 _log = structlog.get_logger("sleeping")
-_MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 _UNHEARD = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
 # Seconds until another look while a node is not heard of.
 _AGAIN = 1.0
@@ -62,7 +62,7 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
         wanted = [one.service_id for one in request.services if one.waits]
         asleep = [id for id in wanted if (found := self._store.services.get(id)) and found.HasField("asleep_since")]
         if asleep:
-            await self._store.update(lambda tx: _wake(tx, asleep))
+            await self._store.update(lambda tx: wake(tx, asleep))
             _log.info("a request wakes services", services=asleep)
         return ReportRequestsResponse()
 
@@ -123,7 +123,7 @@ class SleepingServices(SleepingServicesServicer, WatchLoop):
         if not due:
             return 0.0
         try:
-            slept = await self._store.update(lambda tx: _put_to_sleep(tx, due, now))
+            slept = await self._store.update(lambda tx: put_to_sleep(tx, due, now))
         except (FlotaError, StoreError) as error:
             _log.info("services do not fall asleep yet", reason=str(error))
             return RETRY_DELAY
@@ -142,28 +142,3 @@ def _running_since(tables: ReadTables, service_id: str, now: float) -> float:
         ),
         default=now,
     )
-
-
-def _put_to_sleep(tx: Transaction, due: Collection[str], now: float) -> list[str]:
-    """Those that are not being updated; gives back their names."""
-    slept = []
-    for service_id in due:
-        service = tx.services.get(service_id)
-        if service is None or is_idle(service) or service.update_status.state in _MOVING:
-            continue
-        changed = Service()
-        changed.CopyFrom(service)
-        changed.asleep_since.CopyFrom(timestamp(now))
-        tx.update(changed)
-        slept.append(service.spec.annotations.name)
-    return slept
-
-
-def _wake(tx: Transaction, service_ids: Iterable[str]) -> None:
-    for service_id in service_ids:
-        service = tx.services.get(service_id)
-        if service is not None and service.HasField("asleep_since"):
-            changed = Service()
-            changed.CopyFrom(service)
-            changed.ClearField("asleep_since")
-            tx.update(changed)

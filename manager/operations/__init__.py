@@ -5,8 +5,8 @@
         await op.commit(lambda tx: services.create_service(tx, op, spec))
 
 The functions of `services`, `networks` and `files` validate a spec, resolve its references, and check the caller's
-rights and the image policy on the result, inside the transaction that also carries the audit record. Loops write
-a service's status (asleep, the state of its update) themselves; a failed update asks `rollbacks` before it goes back.
+rights and the image policy on the result, inside the transaction that also carries the audit record. The
+orchestrator writes the state of an update itself; `rollbacks` checks and records the rollback of a failed one.
 """
 
 from flota.manager.operations.operation import Operation, Operations

@@ -5,7 +5,10 @@ that needs a registry. Everything else is checked when the update fails.
 """
 
 import copy
+from random import Random
 
+from flota.manager.access.audit import Action, write_own
+from flota.manager.clock import seconds
 from flota.manager.operations.admission import check_ports_free
 from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
@@ -14,10 +17,24 @@ from flota.manager.operations.signatures import Unproven, needing_signatures
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rules.images import same_registry
+from flota.v1.ids import new_id
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
-from flota.v1.types_pb2 import UpdateConfig
+from flota.v1.types_pb2 import UpdateConfig, UpdateStatus
+
+
+def is_rolling_back(service: Service) -> bool:
+    return service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
+
+
+def record_rollback(tx: Transaction, stored: Service, changed: Service) -> None:
+    """Write the audit record if the orchestrator's change from `stored` begins a rollback."""
+    if is_rolling_back(changed) and changed.spec_version != stored.spec_version:
+        # Derived, so that a simulation stays the same for its seed.
+        id = new_id(Random(f"{stored.id} {stored.meta.version.index}"))
+        action = Action("RollbackService", stored.spec.annotations.name)
+        write_own(tx, id, action, seconds(changed.update_status.started_at))
 
 
 def rollback_refusal(tx: Transaction, service: Service) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 import structlog
 
+from flota.manager.operations.rollbacks import is_rolling_back, record_rollback
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction, View
 from flota.manager.store.schema import word_of
 from flota.rpc.errors import FlotaError
@@ -54,6 +55,8 @@ def packed(groups: Iterable[Group]) -> Iterator[list[Group]]:
     count = size = 0
     for group in groups:
         length, bytes_ = len(group), group.size()
+        # Room for audit records.
+        length += sum(isinstance(one, Service) and is_rolling_back(one) for one in group.update)
         if pack and (count + length > MAX_CHANGES_PER_TRANSACTION or size + bytes_ > _MAX_BYTES):
             yield pack
             pack, count, size = [], 0, 0
@@ -81,6 +84,8 @@ def write(tx: Transaction, groups: Iterable[Group]) -> None:
             stored = views[word_of(changed)].get(changed.id)
             if stored is None or stored.meta.version.index != changed.meta.version.index:
                 raise Stale
+            if isinstance(changed, Service):
+                record_rollback(tx, stored, changed)
             tx.update(changed)
         for gone in group.remove:
             there = tx.tasks.get(gone.id)

@@ -4,8 +4,10 @@ import pytest
 
 from flota.manager.operations import files, services
 from flota.manager.operations.rollbacks import rollback_refusal
+from flota.manager.orchestrator import changes, update_status
+from flota.v1.audit_pb2 import ListAuditRequest
 from tests.unit.control.test_signatures import ONE, Registry, require
-from tests.unit.control.users import named, spec
+from tests.unit.control.users import copy, named, spec
 from tests.unit.images.signing import SigningKey
 
 NEXT = "task { container { image: 'busybox' } } update { failure_action: FAILURE_ACTION_ROLLBACK }"
@@ -28,6 +30,17 @@ async def test_not_to_what_another_service_has_taken(swarm, text, why):
     assert not refusal(swarm)
     await swarm.create("", "other", text)
     assert why in refusal(swarm)
+
+
+async def test_the_audit_log_has_the_rollback_once(swarm):
+    await swarm.create("", "web")
+    await swarm.do("", services.update_service, "web", spec("web", NEXT))
+    back = update_status.failed(swarm.cluster.service("web"), "", "exit 1", "", 5.0, roll_back=True)
+    for service in (back, None):
+        group = changes.Group("web", update=[service or copy(swarm.cluster.service("web"))])
+        assert await changes.commit(swarm.store, [group]) == (set(), set())
+    records = (await swarm.audit.ListAudit(ListAuditRequest(), None)).records
+    assert [(one.who, one.subject) for one in records if one.call == "RollbackService"] == [("leader", "web")]
 
 
 async def test_not_to_a_removed_secret(swarm):

@@ -1,0 +1,36 @@
+"""Put services to sleep and wake them, inside a transaction. No spec changes, so there is nothing to judge or audit."""
+
+from collections.abc import Collection, Iterable
+
+from flota.manager.clock import timestamp
+from flota.manager.store import Transaction
+from flota.specs.service_tasks import is_idle
+from flota.v1.objects_pb2 import Service
+from flota.v1.types_pb2 import UpdateStatus
+
+_MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+
+
+def put_to_sleep(tx: Transaction, due: Collection[str], now: float) -> list[str]:
+    """Put those to sleep that are not being updated; returns their names."""
+    slept = []
+    for service_id in due:
+        service = tx.services.get(service_id)
+        if service is None or is_idle(service) or service.update_status.state in _MOVING:
+            continue
+        changed = Service()
+        changed.CopyFrom(service)
+        changed.asleep_since.CopyFrom(timestamp(now))
+        tx.update(changed)
+        slept.append(service.spec.annotations.name)
+    return slept
+
+
+def wake(tx: Transaction, service_ids: Iterable[str]) -> None:
+    for service_id in service_ids:
+        service = tx.services.get(service_id)
+        if service is not None and service.HasField("asleep_since"):
+            changed = Service()
+            changed.CopyFrom(service)
+            changed.ClearField("asleep_since")
+            tx.update(changed)
