@@ -11,7 +11,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.specs.routing.catalog import can_be_asked
 from flota.specs.rules.routes import route_key
-from flota.specs.syntax.traefik import sections, traefik_labels
+from flota.specs.syntax.traefik import is_enabled, sections, traefik_labels
 from flota.v1.front_door import BY_SERVER_NAME, place_of
 from flota.v1.route_order import normal_path, rank
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
@@ -87,6 +87,36 @@ def check_guards(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
             if not may_use(caller, annotations):
                 advice = sharing_advice(caller) if word == "secret" else " (an admin can give it the route @auth)"
                 raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), advice)
+
+
+def check_middlewares(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
+    """A newly named middleware is not one that only other stacks define, unless shared. Raises PermissionDenied."""
+    kept = set(_named_middlewares(before)) if before is not None else set()
+    new = set(_named_middlewares(spec)) - kept - _defined_middlewares(spec)
+    if not new:
+        return
+    others = (one.spec for one in tx.services if one.spec.annotations.name != spec.annotations.name)
+    defined = [(one.annotations, _defined_middlewares(one)) for one in others if is_enabled(traefik_labels(one))]
+    for name in sorted(new):
+        found = [annotations for annotations, names in defined if name in names]
+        if found and all(stack_of(one) and not may_use(caller, one) for one in found):
+            what = f"the middleware {name} (service {found[0].name})"
+            raise not_own(caller, what, stack_of(found[0]), sharing_advice(caller))
+
+
+def _defined_middlewares(spec: ServiceSpec) -> set[str]:
+    return {name for kind in ("http", "tcp") for name in sections(traefik_labels(spec), kind, "middlewares")}
+
+
+def _named_middlewares(spec: ServiceSpec) -> Iterator[str]:
+    """Middlewares of labels that routers and chains name. Those of files are an admin's."""
+    references = [name for route in spec.routes for name in route.router.middlewares]
+    for options in sections(traefik_labels(spec), "http", "middlewares").values():
+        references += options.get("chain.middlewares", "").split(",")
+    for reference in references:
+        name, _, provider = reference.strip().partition("@")
+        if name and provider != "file":
+            yield name
 
 
 def _guards(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
