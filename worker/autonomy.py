@@ -67,6 +67,10 @@ class Autonomy:
             if self._has_assignments:
                 self._door(changes, complete)
 
+    def avoids(self, place: Place) -> bool:
+        """Whether connections avoid a task because it does not answer."""
+        return self._readiness.is_avoided(place)
+
     def save(self) -> None:
         """Save the networks for the next worker, unless that is done."""
         if self._has_assignments and not self._saved.exists:

@@ -301,7 +301,10 @@ class Worker:
             {
                 "flota.v1.Agent": agent,
                 "flota.v1.Tasks": task_calls,
-                "flota.v1.NetworkChecks": NetworkChecks(self._network.view),
+                "flota.v1.NetworkChecks": NetworkChecks(
+                    self._network.view,
+                    lambda place: self._enrolment is not None and self._enrolment.autonomy.avoids(place),
+                ),
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
             }
         )

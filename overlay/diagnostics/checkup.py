@@ -18,6 +18,7 @@ from typing import Any
 
 from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.diagnostics import probes
+from flota.overlay.liveness.readiness import Place
 from flota.overlay.model import Model
 from flota.overlay.wireguard.keys import PORTS
 from flota.v1.checks_pb2 import (
@@ -50,21 +51,23 @@ class View:
 
 
 class NetworkChecks(NetworkChecksServicer):
-    """The service of that name, for this node."""
+    """The service of that name, for this node. `avoided`: whether this node avoids a task that does not answer."""
 
-    def __init__(self, view: Callable[[], View]) -> None:
+    def __init__(self, view: Callable[[], View], avoided: Callable[[Place], bool]) -> None:
         self._view = view
+        self._avoided = avoided
 
     async def CheckNetworks(self, request: CheckNetworksRequest, context: Any) -> AsyncIterator[NetworkReport]:
         """This node's report."""
-        yield await Checkup(self._view()).report(request.nodes)
+        yield await Checkup(self._view(), self._avoided).report(request.nodes)
 
 
 class Checkup:
     """One run of the diagnostics."""
 
-    def __init__(self, view: View) -> None:
+    def __init__(self, view: View, avoided: Callable[[Place], bool] = lambda place: False) -> None:
         self._view = view
+        self._avoided = avoided
 
     async def report(self, nodes: Iterable[CheckedNode]) -> NetworkReport:
         """Run all checks against these other nodes."""
@@ -101,7 +104,8 @@ class Checkup:
         if network_id in self._view.model.local:
             return []
         for peer in self._view.model.peers(network_id):
-            if not peer.ready or peer.node_id == self._view.node_id:
+            # An avoided task is probed too: the broken path to it is what the checkup has to find.
+            if not (peer.ready or self._avoided((network_id, peer.task_id))) or peer.node_id == self._view.node_id:
                 continue
             for address in (one.partition("/")[0] for one in peer.addresses):
                 path = CheckedPath(network_id=network_id, node_id=peer.node_id, address=address)

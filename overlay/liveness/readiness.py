@@ -29,6 +29,10 @@ class Readiness:
         """The tasks of services that the managers call ready, by network and task."""
         return self._ready
 
+    def is_avoided(self, place: Place) -> bool:
+        """Whether a task is passed on as not ready because it does not answer."""
+        return place in self._withheld and place in self._suspected
+
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
         """Pass assignments on."""
         changes = list(changes)

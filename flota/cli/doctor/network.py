@@ -162,6 +162,9 @@ def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: 
     known = {task.id: task for task in tasks}
     right: dict[str, int] = {}
     for report in reports:
+        # A node's DNS leaves out tasks that do not answer; paths() reports the cause.
+        unreached = {path.node_id for path in report.paths if not path.round_trip_seconds}
+        reached = [task for task in known.values() if task.node_id not in unreached]
         for name in report.names:
             task = known.get(name.task_id)
             if task is None or not task.networks or task.status.state != TaskState.TASK_STATE_RUNNING:
@@ -174,7 +177,7 @@ def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: 
                     f"its task {task.id[:12]} on {node} cannot ask its DNS server: {name.error}",
                     "see the worker's log there",
                 )
-            elif set(name.addresses) != wanted:
+            elif not expected(reached, task) <= set(name.addresses) <= wanted:
                 shown, meant = (", ".join(sorted(one)) or "no address" for one in (name.addresses, wanted))
                 yield failure(
                     f"names of {service}",

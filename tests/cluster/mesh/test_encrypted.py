@@ -70,6 +70,8 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
     swarm.lab.nodes["w1"].exec(
         ["nft", f"add table inet wall; add chain inet wall in {{ type filter hook input priority 0; }}; {rule}"]
     )
+    # They do so also when they have begun to avoid each other's tasks.
+    wait_until(lambda: addresses[1] not in inside(sys.executable, "-c", ask).split(), "m1 avoids the task of w1")
     done = m1.exec(["flota", "network", "doctor", "--format", "json"], check=False)
     wrong = {
         (each["area"], each["what"].partition(",")[0]) for each in json.loads(done.stdout) if each["verdict"] != "ok"

@@ -73,11 +73,11 @@ class UpdateRules:
         node = store.nodes.get(task.node_id)
         newly_evicted = "constraints" in task.evicted and not before.evicted
         unchanged = node is not None and self._world.clock.now() - node.meta.updated_at.ToNanoseconds() / 1e9 > 1
-        if newly_evicted and unchanged and node_fits(task.spec.placement.constraints, node):
+        if newly_evicted and node and unchanged and node_fits(task.spec.placement.constraints, node):
             yield f"{task.id} is evicted from a node that fulfils its constraints"
         stopped = before.desired_state == before.status.state == _RUNNING < task.desired_state and not task.on_trial
         # Beside a manager of an older release no task is on standby.
-        stopped = stopped and store.cluster.feature_level >= 4
+        stopped = stopped and store.cluster is not None and store.cluster.feature_level >= 4
         if stopped and task.decisions and task.decisions[-1].text.startswith(("replaced by", "moved", "stops first")):
             others = [one for one in store.tasks.by("slot", (task.service_id, place_of(task))) if one.id != task.id]
             placed = [one for one in others if one.room_after or one.status.state >= TaskState.TASK_STATE_ASSIGNED]

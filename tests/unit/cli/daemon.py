@@ -413,6 +413,7 @@ class Daemon:
     def set_level(self, level: int) -> None:
         """Give the swarm this feature level."""
         cluster = copy.deepcopy(self.cluster.store.cluster)
+        assert cluster is not None
         cluster.feature_level = level
         self.run(self.cluster.put(cluster))
 
