@@ -407,5 +407,9 @@ class Worker:
     async def remove_all(self, kill: bool) -> int:
         """Leave the cluster and end all tasks."""
         if self._enrolment is not None:
-            await self._enrolment.session.leave()
+            session = self._enrolment.session
+            if not kill:
+                # Successors start as soon as the session ends, and may mount the same share.
+                await self._tasks.end_writers()
+            await session.leave()
         return await self._tasks.remove_all(kill)

@@ -89,7 +89,8 @@ async def _leave(node: Node, force: bool) -> None:
 async def _stop_limit(node: Node) -> float:
     """Seconds in which all tasks have stopped, unless the worker hangs: a forced leave must end even then."""
     tasks = (await AgentStub(node.worker.channel).ListTasks(ListLocalTasksRequest(), timeout=_CLEAN_UP)).tasks
-    return _CLEAN_UP + max((task.spec.container.stop_grace_period.ToSeconds() for task in tasks), default=0)
+    # Tasks that write to mounts stop before the others.
+    return _CLEAN_UP + 2 * max((task.spec.container.stop_grace_period.ToSeconds() for task in tasks), default=0)
 
 
 async def _demote_or_fail(node: Node, force: bool) -> None:

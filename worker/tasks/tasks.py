@@ -140,8 +140,17 @@ class Tasks:
 
     async def end_all(self) -> None:
         """Stop every program with its signal and grace period for a shutdown, and report that to managers."""
+        await self._end(lambda task: True)
+
+    async def end_writers(self) -> None:
+        """Likewise those that write to a volume or bind mount; no new tasks are accepted until `reopen`."""
+        self._closed = True
+        await self._end(_writes_files)
+
+    async def _end(self, is_meant: Callable[[Task], bool]) -> None:
         ending = [self._controllers[task_id] for task_id in self._running]
         ending = [controller for controller in ending if not is_over(controller.status.state)]
+        ending = [controller for controller in ending if is_meant(controller.task)]
         for controller in ending:
             controller.end()
         await asyncio.gather(*(controller.cleared.wait() for controller in ending))
@@ -188,10 +197,7 @@ class Tasks:
         Without files that both could write to, a task that starts first, or wakes its service, does not wait.
         """
         task = successor.task
-        writes = any(
-            mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and mount.source and not mount.read_only
-            for mount in task.spec.container.mounts
-        )
+        writes = _writes_files(task)
         if not task.service_id or not (writes or (task.replaces and not task.on_trial)):
             return None
         for other in self._controllers.values():
@@ -263,6 +269,14 @@ class Tasks:
         elif is_over(status.state):
             metrics.ENDED.labels(short_name(status.state).lower()).inc()
         self._report(controller.id, status)
+
+
+def _writes_files(task: Task) -> bool:
+    """Whether the task writes to files that another task could mount, too."""
+    return any(
+        mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and mount.source and not mount.read_only
+        for mount in task.spec.container.mounts
+    )
 
 
 def _holds_up(other: Controller, successor: Task) -> bool:

@@ -3,11 +3,13 @@
 import asyncio
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import TaskState, TaskStatus
+from flota.v1.types_pb2 import Mount, TaskState, TaskStatus
+from flota.worker import process
 from flota.worker.runtime.container import ContainerState, Phase
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.tasks import Tasks
@@ -150,6 +152,25 @@ async def test_a_node_that_leaves_takes_no_more(tmp_path: Path) -> None:
     assert worker.known() == set()
     worker.journal.close()
     assert Journal(tmp_path / "journal").open() == {}
+
+
+@virtual
+async def test_a_node_that_leaves_says_so_when_its_writers_have_ended(tmp_path: Path) -> None:
+    worker = Worker(tmp_path, Node(obeys={}))
+    db = named("db")
+    db.spec.container.mounts.add(type=Mount.TYPE_BIND, source="/share", target="/data")
+    worker.tasks.apply(update(db, named("web")), complete=True)
+    await settle()
+    at_goodbye = {}
+
+    async def leave() -> None:
+        at_goodbye.update(worker.reports)
+
+    leaving = SimpleNamespace(_tasks=worker.tasks, _enrolment=SimpleNamespace(session=SimpleNamespace(leave=leave)))
+    assert await process.Worker.remove_all(leaving, kill=False) == 2
+    assert at_goodbye == {"db": "SHUTDOWN", "web": "RUNNING"}
+    assert worker.known() == set()
+    worker.journal.close()
 
 
 @virtual
