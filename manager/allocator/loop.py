@@ -139,7 +139,7 @@ class Allocator(WatchLoop):
                     if group is not None:
                         groups.append(group)
         stale, failed = await commit(self._store, groups)
-        for object_id in stale | failed:
+        for object_id in sorted(stale | failed):
             self._allocation.reload(object_id)
             if object_id in dirty:
                 self._dirty[object_id] = dirty[object_id]

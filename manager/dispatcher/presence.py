@@ -296,8 +296,10 @@ class Presence:
         for node in self._nodes.values():
             if node.state == NodeState.NODE_STATE_DOWN:
                 continue
-            node.deadline = max(node.deadline + seconds, earliest)
-            node.due += seconds
+            # A heartbeat that was read after the pause, and before this call, has set a new deadline already.
+            unheard = min(seconds, now - node.heard)
+            node.deadline = max(node.deadline + unheard, earliest)
+            node.due += unheard
             if seconds > GRACE * self.period:
                 # Their workers have given up on this manager, and take a while to find it again.
                 node.expected = now

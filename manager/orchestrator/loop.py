@@ -215,7 +215,7 @@ class Orchestrator(WatchLoop):
                 self._set_alarm(service_id, decision.wake_at)
             self._set_waiting(service_id, decision.waits)
         refused, failed = await self._commit(groups)
-        for service_id in refused | failed:
+        for service_id in sorted(refused | failed):
             self._touch(service_id)
         return RETRY_DELAY if failed else 0.0
 
@@ -253,7 +253,7 @@ class Orchestrator(WatchLoop):
 
     def _touch_waiting(self, name: str) -> None:
         if self._waiting:
-            for service_id in self._waited_for.get(name, ()):
+            for service_id in sorted(self._waited_for.get(name, ())):
                 self._touch(service_id)
 
     def _set_alarm(self, service_id: str, at: float) -> None:

@@ -107,7 +107,7 @@ class Orphans(WatchLoop):
         dirty, self._dirty = self._dirty, set()
         now = self._clock.now()
         groups: list[Group] = []
-        for node_id in dirty:
+        for node_id in sorted(dirty):
             at = given_up_at(self._store.nodes.get(node_id))
             if at is not None and at > now:
                 heapq.heappush(self._alarms, (at, node_id))

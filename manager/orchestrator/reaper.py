@@ -98,24 +98,25 @@ class TaskReaper(WatchLoop):
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
-        self._to_remove: set[str] = set()
-        self._slots: set[SlotKey] = set()
+        # Dicts keep their order, so that a simulation does the same each time; the values mean nothing.
+        self._to_remove: dict[str, None] = {}
+        self._slots: dict[SlotKey, None] = {}
 
     def _begin(self) -> Iterator[None]:
         for task in self._store.tasks:
             self._note_task(task)
-            self._slots.add(slot_of(task))
+            self._slots[slot_of(task)] = None
             yield
 
     def _note(self, events: Iterable[Event]) -> None:
         for event in events:
             if isinstance(event.object, Task):
                 if event.kind == StoreAction.KIND_CREATE:
-                    self._slots.add(slot_of(event.object))
+                    self._slots[slot_of(event.object)] = None
                 elif event.kind == StoreAction.KIND_UPDATE:
                     self._note_task(event.object)
                     if is_terminal(event.object):
-                        self._slots.add(slot_of(event.object))
+                        self._slots[slot_of(event.object)] = None
             elif isinstance(event.object, Node):
                 if event.kind == StoreAction.KIND_REMOVE:
                     for task in self._store.tasks.by("node", event.object.id):
@@ -123,7 +124,7 @@ class TaskReaper(WatchLoop):
             elif isinstance(event.object, Service):
                 if isinstance(event.old, Service) and event.old.update_status != event.object.update_status:
                     # Its witnesses may go now.
-                    self._slots |= {slot_of(task) for task in self._store.tasks.by("service", event.object.id)}
+                    self._slots |= {slot_of(task): None for task in self._store.tasks.by("service", event.object.id)}
             elif event.kind == StoreAction.KIND_UPDATE:
                 do_at_once(self._begin())
 
@@ -131,7 +132,7 @@ class TaskReaper(WatchLoop):
         # A place on a network that its container has left is of no use any more.
         is_left = bool(task.attachment_of) and is_terminal(task)
         if task.desired_state == TaskState.TASK_STATE_REMOVE or is_left:
-            self._to_remove.add(task.id)
+            self._to_remove[task.id] = None
 
     def _is_due(self) -> bool:
         return bool(self._to_remove or self._slots)
@@ -139,9 +140,10 @@ class TaskReaper(WatchLoop):
     async def _round(self) -> float:
         """Delete what may go now."""
         tables = self._store
-        slots = set(islice(self._slots, _SLOTS_AT_ONCE))
-        self._slots -= slots
-        to_remove, self._to_remove = self._to_remove, set()
+        slots = list(islice(self._slots, _SLOTS_AT_ONCE))
+        for key in slots:
+            del self._slots[key]
+        to_remove, self._to_remove = self._to_remove, {}
         going: dict[str, Task] = {}
         for task_id in to_remove:
             task = tables.tasks.get(task_id)
@@ -152,7 +154,7 @@ class TaskReaper(WatchLoop):
             for task in surplus(tables.tasks.by("slot", key), limit, tables):
                 going[task.id] = task
         stale, failed = await commit(self._store, [Group(task.id, remove=[task]) for task in going.values()])
-        for task_id in stale | failed:
-            self._to_remove.add(task_id)
-            self._slots.add(slot_of(going[task_id]))
+        for task_id in sorted(stale | failed):
+            self._to_remove[task_id] = None
+            self._slots[slot_of(going[task_id])] = None
         return RETRY_DELAY if failed else _GATHER

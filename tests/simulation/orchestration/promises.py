@@ -101,7 +101,10 @@ class Promises:
         if old.machine is new.machine:
             what = "a job that succeeded runs again" if old.succeeded else "two programs of a slot on one machine"
             self._break(what, new.task)
-        elif self._given_up_at.get(old.machine.id, -math.inf) >= old.task.meta.created_at.seconds:
+        elif (
+            _is_late_original(service, new, old)
+            or self._given_up_at.get(old.machine.id, -math.inf) >= old.task.meta.created_at.seconds
+        ):
             return
         elif old.machine.longest_silence(old.started) < lost_after(service) - 0.5:
             self._break("a stand-in starts before lost-after", new.task)
@@ -178,7 +181,7 @@ class Promises:
     def watch_traffic(self) -> None:
         world = self._world
         now = world.clock.now()
-        if world.leader_since is None or now - world.leader_since < _GRACE:
+        if world.leader_since is None or now - world.leader_since < _GRACE or now < world.patient_until:
             return
         informed = [one for one in world.machines if one.connected and one.receives and one.silence < 1.2]
         informed = [one for one in informed if not one.stalled and one.longest_silence(now - 1.5) < 2.0]
@@ -203,6 +206,13 @@ def lost_after(service: Service) -> float:
         return service.spec.lost_after.duration.ToNanoseconds() / 1e9
     versions = [spec for spec in (service.spec, service.previous_spec) if spec.ByteSize()]
     return 15.0 if is_job(service) or all(spec.replicated.replicas == 1 for spec in versions) else 3.0
+
+
+def _is_late_original(service: Service, new: Program, old: Program) -> bool:
+    """Whether `old` is the stand-in of `new`, which its silent node was still preparing."""
+    made = new.task.meta.created_at.ToNanoseconds()
+    is_older = made < old.task.meta.created_at.ToNanoseconds()
+    return is_older and new.machine.longest_silence(made / 1e9) >= lost_after(service) - 0.5
 
 
 def _is_announced(machine: Machine) -> bool:

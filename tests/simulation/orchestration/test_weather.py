@@ -6,7 +6,11 @@ throughout, and afterwards every slot has one program, which gets traffic.
 """
 
 import asyncio
+import os
+import subprocess
+import sys
 from collections import Counter
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -164,7 +168,7 @@ def is_calm(world: Weather) -> bool:
     return all(machine.balanced == running for machine in world.machines)
 
 
-async def weather(seed: int) -> None:
+async def weather(seed: int) -> Weather:
     world = Weather(seed, Faults(stop=(0.01, 5.0), crash_after=300.0 if seed % 3 == 2 else 0.0))
     world.ledger.latency, world.ledger.fails = (0.001, 0.02), 0.02
     async with world.alive(4):
@@ -178,7 +182,7 @@ async def weather(seed: int) -> None:
         for _ in range(120):
             await asyncio.sleep(2)
             if is_calm(world):
-                return
+                return world
             await storm.resume_updates()
         raise AssertionError(f"no calm after the storm:\n{world.picture()}")
 
@@ -186,3 +190,22 @@ async def weather(seed: int) -> None:
 @pytest.mark.parametrize("seed", seeds(ALWAYS))
 def test_promises_hold_in_any_weather_and_all_is_calm_after_it(seed: int) -> None:
     run(weather(seed))
+
+
+_REPLAY = """
+from tests.simulation.orchestration.test_weather import run, weather
+world = run(weather(2))
+for one in world.promises.programs:
+    print("ran", one.task.id, one.machine.id, one.started, one.ended)
+for one in world.store.tasks:
+    print("ran", one.id, one.meta.version.index, one.status.timestamp.ToNanoseconds())
+"""
+
+
+def test_a_seed_gives_the_same_storm_in_every_process() -> None:
+    def replay(hash_seed: str) -> list[str]:
+        environment, root = os.environ | {"PYTHONHASHSEED": hash_seed}, Path(__file__).parents[3]
+        printed = subprocess.check_output([sys.executable, "-c", _REPLAY], env=environment, cwd=root, text=True)
+        return [line for line in printed.splitlines() if line.startswith("ran ")]
+
+    assert replay("1") == replay("2") != []

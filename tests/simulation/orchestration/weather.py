@@ -8,13 +8,17 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from contextvars import copy_context
 from random import Random
+from types import SimpleNamespace
+from unittest.mock import patch
 
+from flota.manager.dispatcher.presence import GRACE
 from flota.manager.dispatcher.term import Term
 from flota.rpc.errors import Unavailable
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, NodeState
+from flota.worker.tasks import controller
 from tests.simulation.orchestration.ledger import BY_LEADER, Ledger
 from tests.simulation.orchestration.machines import Machine, Program
 from tests.simulation.orchestration.promises import Promises
@@ -31,15 +35,20 @@ class Weather(World):
         super().__post_init__()
         self.machines: list[Machine] = []
         self.term: Term | None = None
+        # The heartbeats that waited for a stalled leader were late: until then it gives all nodes more time.
+        self.patient_until = 0.0
         self.promises = Promises(self)
         self.ledger = Ledger(self.store, Random(self.seed + 1), self.promises.check)
 
     @asynccontextmanager
     async def alive(self, nodes: int = 3, cpus: int = 64, memory: int = 1 << 40) -> AsyncIterator["Weather"]:
-        async with super().alive(nodes, cpus, memory):
-            self.spawn(self.promises.watch())
-            await asyncio.sleep(1)
-            yield self
+        # Workers stamp their reports with the machine's clock, and the managers judge the length of a run by that.
+        virtual = SimpleNamespace(time=self.clock.now, time_ns=lambda: int(self.clock.now() * 1e9))
+        with patch.object(controller, "time", virtual):
+            async with super().alive(nodes, cpus, memory):
+                self.spawn(self.promises.watch())
+                await asyncio.sleep(1)
+                yield self
 
     def spawn(self, work: Coroutine) -> asyncio.Task:
         """Runs until the world ends, at most."""
@@ -75,6 +84,7 @@ class Weather(World):
     def stall_leader(self, seconds: float) -> None:
         """Its timers are late by so long, and it has heard nothing meanwhile."""
         asyncio.get_running_loop().jump(seconds)
+        self.patient_until = self.clock.now() + GRACE + seconds
         if self.leader_since is not None:
             self.leader_since = self.clock.now()
 

@@ -126,6 +126,14 @@ def test_time_in_which_we_did_not_run_is_not_the_nodes_fault(watched: Watched) -
     assert presence.expire(61.0) == [session]
 
 
+def test_a_node_that_was_heard_after_our_pause_gets_no_more_time_for_it(watched: Watched) -> None:
+    presence = watched.presence
+    session, _ = presence.open("n", "", 60.0)
+    presence.postpone(57.5, 60.0)
+    assert presence.expire(62.9) == []
+    assert presence.expire(63.0) == [session]
+
+
 def test_moments_in_which_we_did_not_run_add_up_but_end_no_wait(watched: Watched) -> None:
     presence = watched.presence
     session, _ = presence.open("n", "", 0.0)
