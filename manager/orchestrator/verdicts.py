@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from flota.manager.availability import is_given_up
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.lost_nodes import lost_after
 from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
@@ -21,7 +22,7 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.service_tasks import has_done_its_work, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal, short_name
+from flota.v1.task_states import is_set_aside, is_terminal, short_name
 from flota.v1.types_pb2 import TaskState
 
 # Seconds after an election in which no deadline passes: the nodes have yet to report what happened without a leader.
@@ -89,7 +90,7 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
             # Its successor is about to be made.
             return Verdict(Outcome.STARTING, task)
         # If it fills its slot, the restart policy allows no successor.
-        return Verdict(Outcome.FAILED, task) if task in slot.live else None
+        return _without_successor(service, task, plan, world, decision) if task in slot.live else None
     if has_proven_itself(service, task, plan, world):
         return Verdict(Outcome.PROVEN, task)
     if is_terminal(task) or _crashed_while_watched(service, task, plan):
@@ -108,6 +109,15 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         if old is not None and not is_terminal(old):
             limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
     since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
+    return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
+
+
+def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
+    """A task that is only set aside runs on when its node returns: the slot waits for that."""
+    node = world.node(task.node_id)
+    if not is_set_aside(task) or is_terminal(task) or node is None or is_given_up(node):
+        return Verdict(Outcome.FAILED, task)
+    since, limit = seconds(task.meta.updated_at), deadline_in_silence(service, plan, world)
     return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
 
 

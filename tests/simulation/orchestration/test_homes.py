@@ -10,7 +10,7 @@ from flota.manager.control.tasks import shown_with_node
 from flota.manager.orchestrator import lost_nodes, update_plan
 from flota.manager.scheduler import homes
 from flota.v1.objects_pb2 import Cluster
-from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, Volume
+from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.orchestration.test_silence import away, story
@@ -231,3 +231,28 @@ async def test_no_writer_starts_while_another_services_stops(world: Weather, wai
     new = await world.deploy(database(world, "new"))
     await asyncio.sleep(10)
     assert (world.runs(new)[0].started >= world.runs(old)[0].ended) == waits
+
+
+@pytest.mark.parametrize("obstacle", ["excluded", "drained", "silent"])
+@story(2)
+async def test_an_update_that_cannot_reach_the_home_fails_at_its_deadline(world: Weather, obstacle: str) -> None:
+    await set_swarm(world)
+    spec = database(world, "db")
+    spec.update.order, spec.update.deadline.seconds = UpdateConfig.ORDER_START_FIRST, 30
+    service_id = await world.deploy(spec)
+    [program] = world.programs(service_id)
+    await report(world, program.machine)
+    if obstacle == "drained":
+        await world.set_availability(program.machine.id, DRAIN)
+    elif obstacle == "silent":
+        program.machine.cut()
+    await asyncio.sleep(10)
+    if obstacle == "excluded":
+        elsewhere = f"node.id!={program.machine.id}"
+        await update(world, service_id, lambda spec: spec.task.placement.constraints.append(elsewhere))
+    else:
+        await update(world, service_id)
+    await asyncio.sleep(30)
+    assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_PAUSED
+    assert world.runs(service_id) == [program]
+    assert (program.ended is None) == (obstacle != "drained")

@@ -6,7 +6,7 @@ import pytest
 
 from flota.manager.availability import is_unsteady
 from flota.manager.control.tasks import shown_with_node
-from flota.v1.types_pb2 import NodeAvailability, UpdateConfig, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, UpdateConfig, UpdateStatus
 from tests.simulation.orchestration.test_silence import another, away, seconds_to_stand_in, story
 from tests.simulation.orchestration.weather import Weather
 
@@ -186,3 +186,44 @@ async def test_another_loss_does_not_make_an_unsteady_node_steady(world: Weather
     await asyncio.sleep(610)
     await flap(world, 1)
     assert is_unsteady(world.store.nodes.get(machine.id), world.clock.now())
+
+
+@pytest.mark.parametrize("then", ["returns", "stays away", "is drained"])
+@story(2)
+async def test_an_update_waits_for_the_silent_node_of_a_task_that_may_not_restart(world: Weather, then: str) -> None:
+    spec = world.spec("once")
+    spec.task.restart.condition, spec.update.monitor.seconds = RestartPolicy.CONDITION_NONE, 20
+    service_id = await world.deploy(spec)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(8)
+    [new] = world.programs(service_id)
+    assert new.task.spec.container.image == "app:2"
+    new.machine.cut()
+    await asyncio.sleep(60)
+    assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_UPDATING
+    if then == "returns":
+        new.machine.set()
+    elif then == "is drained":
+        await world.set_availability(new.machine.id, _DRAIN)
+    await asyncio.sleep(600 if then == "stays away" else 15)
+    status = world.store.services.get(service_id).update_status
+    assert status.state == (UpdateStatus.STATE_COMPLETED if then == "returns" else UpdateStatus.STATE_PAUSED)
+    assert ("does not answer" in status.message) == (then == "stays away")
+    assert world.programs(service_id) == [new]
+
+
+@story(2)
+async def test_a_task_that_its_silent_node_starts_after_its_stand_in_is_one_of_two_until_the_return(
+    world: Weather,
+) -> None:
+    for machine in world.machines:
+        machine.pull = (30.0, 30.0)
+    service_id = await world.deploy(world.spec("single"))
+    [task] = world.tasks(service_id)
+    slow = next(one for one in world.machines if one.id == task.node_id)
+    another(world, slow).pull = (0.1, 0.1)
+    await away(40, slow)
+    await asyncio.sleep(10)
+    stand_in, original = world.runs(service_id)
+    assert original.task.id == task.id
+    assert world.programs(service_id) == [stand_in]
