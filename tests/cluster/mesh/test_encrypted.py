@@ -65,6 +65,15 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
     [reached] = [each["what"] for each in report if "reach each other" in each["what"]]
     assert reached == "tasks reach each other over 4 paths between nodes", "there and back, by both IP versions"
     assert {"m1 ↔ w1", "tunnel m1 → w1", "tunnel w1 → m1", "names of all", "network secret", "clocks"} <= areas
+
+    def echoes() -> int:
+        command = ["nsenter", f"--net=/run/flota/netns/{tasks['w1'].id}", "grep", "^Icmp:", "/proc/net/snmp"]
+        titles, counts = map(str.split, swarm.lab.nodes["w1"].exec(command).stdout.splitlines())
+        return int(counts[titles.index("InEchos")])
+
+    # A node avoids only a task that has once answered its probes.
+    before = echoes()
+    wait_until(lambda: echoes() >= before + 4, "the nodes probe the task of w1")
     # The nodes still reach each other, but WireGuard's packets do not arrive: both sides say so.
     rule = "add rule inet wall in udp dport { 51820, 51821 } drop"
     swarm.lab.nodes["w1"].exec(
