@@ -194,7 +194,7 @@ def test_promises_hold_in_any_weather_and_all_is_calm_after_it(seed: int) -> Non
 
 _REPLAY = """
 from tests.simulation.orchestration.test_weather import run, weather
-world = run(weather(2))
+world = run(weather(22))
 for one in world.promises.programs:
     print("ran", one.task.id, one.machine.id, one.started, one.ended)
 for one in world.store.tasks:
