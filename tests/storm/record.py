@@ -108,7 +108,7 @@ class Record:
 
     def clock(self, moment):
         """A time for people: minutes and seconds since the storm began."""
-        minutes, seconds = divmod(max(0.0, moment - self.began), 60)
+        minutes, seconds = divmod(round(max(0.0, moment - self.began), 1), 60)
         return f"{minutes:02.0f}:{seconds:04.1f}"
 
     @staticmethod

@@ -8,12 +8,9 @@
 |   | that reserve all of a node's generic resources of a kind; ports that are published on one interface;
 |   | images without a registry that services call by their ids; networks in the nodes' LAN (macvlan, ipvlan);
 |   | further subnets of networks that are full |
-| 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm |
-| 4 | deadlines of updates; updates that a user paused; tasks on standby |
-| 4 | stacks, their revisions and runs |
-| 4 | routers of labels, single sign-on and further options of routes; trusted proxies |
-| 4 | ACME: external account binding, profiles, retries of hosts |
-| 4 | homes of volumes; `on-loss` of mounts and of the swarm |
+| 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm;
+|   | stacks, their revisions and runs; routers of labels, single sign-on and further options of routes; trusted
+|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
 """
 
 LEVEL = 4
