@@ -38,6 +38,7 @@ BUSY = (
 COUNTS_DISKS = Path("/sys/fs/cgroup/cgroup.controllers").exists()
 # Series that are there only when something is wrong, and those of which a lab has none.
 SELDOM = {"prometheus_sd_refresh_failures_total", "flota_worker_log_collectors_away"}
+SELDOM |= {"flota_certificate_expiry_timestamp_seconds", "flota_certificate_start_timestamp_seconds"}
 
 
 @pytest.mark.needs("prometheus")
