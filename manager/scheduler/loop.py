@@ -253,7 +253,11 @@ class Scheduler(WatchLoop):
         """A healthy task does not give way to one on an unsteady node, unless it runs there itself."""
         if task.node_id or not _has_time(task):
             return _NONE
-        return frozenset(self._nodes.unsteady(self._clock.now()) - {task.former_node_id})
+        unsteady = self._nodes.unsteady(self._clock.now())
+        if task.moves and task.former_node_id in unsteady:
+            # It risks no more there than where it is. Else a network that failed twice would hold up every drain.
+            return _NONE
+        return frozenset(unsteady - {task.former_node_id})
 
     # For tasks that are about to be created.
 

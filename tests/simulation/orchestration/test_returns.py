@@ -170,6 +170,18 @@ async def test_a_drain_waits_until_the_only_other_node_is_steady(world: Weather)
 
 
 @story(2)
+async def test_a_drain_does_not_wait_if_the_drained_node_is_unsteady_too(world: Weather) -> None:
+    for machine in world.machines * 2:
+        await away(6, machine)
+    service_id = await world.deploy(world.spec("single"))
+    [program] = world.programs(service_id)
+    assert all(is_unsteady(node, world.clock.now()) for node in world.store.nodes)
+    await world.set_availability(program.machine.id, _DRAIN)
+    await asyncio.sleep(30)
+    assert [one.machine for one in world.programs(service_id)] == [another(world, program.machine)]
+
+
+@story(2)
 async def test_an_unsteady_node_takes_a_task_that_runs_nowhere_else_any_longer(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
