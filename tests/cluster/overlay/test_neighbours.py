@@ -110,7 +110,7 @@ def test_a_way_through_iptables(cluster: Neighbours, kind: str) -> None:
         "-A FORWARD -j DOCKER-USER",
         "-A FORWARD -j FLOTA-FORWARD",
     ]
-    cluster.b.sh(f"{program} -F; {program} -X")
+    cluster.b.sh(f"printf '*filter\\n:FORWARD DROP [0:0]\\nCOMMIT\\n' | {program}-restore")
     wait_until(cluster.is_served, "a way through after a reload", SOON)
     cluster.leave()
     assert not [line for line in filter_rules(cluster.b, program) if "FLOTA" in line]

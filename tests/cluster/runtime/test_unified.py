@@ -55,7 +55,7 @@ def name_of(pid: int | str) -> str:
 
 
 async def test_a_life(world: World, runtime: Runtime) -> None:
-    container = world.container("sleep 1000 & trap 'exit 7' TERM; echo ready; while true; do sleep 0.05; done")
+    container = world.container("sleep 1000 & trap 'exit 7' TERM; echo ready; wait")
     await runtime.create(container)
     group = CGROUPS / world.cgroup_parent[1:] / container.id
     assert group.is_dir()

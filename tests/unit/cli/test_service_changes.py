@@ -162,7 +162,9 @@ def test_a_service_that_does_its_work_once_is_done_when_it_has(working: Daemon, 
 
 
 def test_restart_attempts_that_are_used_up_are_told_everywhere(working: Daemon, flota: Flota) -> None:
-    done = create(flota, "--name", "web", "--restart-max-attempts", "1", "--timeout", "30s", "crash")
+    # A monitor time that the task cannot outlive, however late its crash is reported.
+    limits = ("--restart-max-attempts", "1", "--update-monitor", "20s", "--timeout", "30s")
+    done = create(flota, "--name", "web", *limits, "crash")
     assert done.status == 1
     assert done.err.startswith("flota: service web does not converge: task web.1 ")
     assert flota("service", "ls", "--format", "{{.Replicas}}").out == "0/1 (1 given up)\n"
