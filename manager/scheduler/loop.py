@@ -254,7 +254,8 @@ class Scheduler(WatchLoop):
         if task.node_id or not _has_time(task):
             return _NONE
         unsteady = self._nodes.unsteady(self._clock.now())
-        if task.moves and task.former_node_id in unsteady:
+        former = self._store.nodes.get(task.former_node_id)
+        if task.moves and former is not None and (former.id in unsteady or former.description.shutting_down):
             # It risks no more there than where it is. Else a network that failed twice would hold up every drain.
             return _NONE
         return frozenset(unsteady - {task.former_node_id})

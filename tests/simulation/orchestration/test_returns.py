@@ -182,6 +182,18 @@ async def test_a_drain_does_not_wait_if_the_drained_node_is_unsteady_too(world: 
 
 
 @story(2)
+async def test_an_unsteady_node_takes_the_task_of_a_machine_that_shuts_down(world: Weather) -> None:
+    spec = world.spec("single")
+    spec.update.order = UpdateConfig.ORDER_START_FIRST
+    service_id = await world.deploy(spec)
+    [program] = world.programs(service_id)
+    unsteady = await flap(world)
+    await world.change_node(program.machine.id, lambda node: setattr(node.description, "shutting_down", True))
+    await asyncio.sleep(30)
+    assert [one.machine for one in world.programs(service_id)] == [unsteady]
+
+
+@story(2)
 async def test_an_unsteady_node_takes_a_task_that_runs_nowhere_else_any_longer(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)

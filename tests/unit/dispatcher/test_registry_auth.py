@@ -80,7 +80,9 @@ async def test_a_helper_that_fails_is_named_and_asked_again(helper: Path, body: 
     await helpers.close()
 
 
-async def test_a_helper_that_is_not_there() -> None:
+async def test_a_helper_that_is_not_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A folder in PATH that the user may not read would give another error.
+    monkeypatch.setenv("PATH", str(tmp_path))
     helpers = Helpers({"registry.test:5000": "nowhere"})
     with pytest.raises(Unavailable, match="docker-credential-nowhere of this manager: No such file"):
         await helpers.credentials(IMAGE)
