@@ -114,3 +114,11 @@ def _created(config: ImageConfig) -> Timestamp | None:
     except ValueError:
         return None
     return created
+
+
+def parse_name(reference: str) -> ImageReference:
+    """Parse a reference; without tag and digest it means `latest`. Raises ImageNotFound."""
+    try:
+        return ImageReference.parse(reference).tagged()
+    except ValueError as error:
+        raise ImageNotFound(f"no such image: {reference} ({error})") from None

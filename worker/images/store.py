@@ -1,20 +1,17 @@
 """ImageStore: finds, pulls, loads, imports, saves and pushes the images of one node.
 
-The index is in index_store.py, the layers are in layers.py, reference counts and removal in garbage_collection.py.
-Blocking work is done in threads.
+It puts together the parts that the package's docstring lists, and passes calls on to them.
 """
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from flota.base.background import to_the_end
-from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted
+from flota.rpc.errors import InvalidArgument
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (
     GetSignaturesResponse,
@@ -25,31 +22,30 @@ from flota.v1.local_pb2 import (
     RemoveImageResponse,
     ResolveImageResponse,
 )
-from flota.worker.images import archives, push, saving
+from flota.worker.images import saving
+from flota.worker.images.adding import Adding
 from flota.worker.images.archives import FoundImage
+from flota.worker.images.blocking import in_thread
 from flota.worker.images.build_steps import BuildSteps
-from flota.worker.images.catalogue import StoredImage
-from flota.worker.images.committing import Commit, CommitOptions
+from flota.worker.images.catalogue import StoredImage, parse_name
+from flota.worker.images.committing import CommitOptions
 from flota.worker.images.config import ImageConfig
-from flota.worker.images.contents import TarContents
-from flota.worker.images.errors import ImageNotFound, RegistryUnavailable, RegistryUnreachable, as_api_errors
+from flota.worker.images.errors import ImageNotFound, as_api_errors
+from flota.worker.images.exporting import Exporting
 from flota.worker.images.garbage_collection import CacheMounts, ImageReferences, Needs, needs_unknown
 from flota.worker.images.gc_policy import Rules
-from flota.worker.images.importing import Import
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
-from flota.worker.images.nodes.serving import SharedImages, unregistered_tags
+from flota.worker.images.nodes.serving import SharedImages
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Report, ignore
 from flota.worker.images.pull import Puller
-from flota.worker.images.push import Pushed, Pusher
+from flota.worker.images.pull_policy import Credentials, PullPolicy, no_credentials
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
-from flota.worker.images.resolving import resolve, resolved
-from flota.worker.images.saving import CONFIG, SavedImage
 from flota.worker.images.signatures import signatures
-from flota.worker.images.uploads import make_plain, receive
+from flota.worker.images.sources import Sources
 
 if TYPE_CHECKING:
     from flota.worker.images.nodes.fetching import OtherNodes
@@ -57,20 +53,8 @@ if TYPE_CHECKING:
 _THREADS = 4
 _CONNECTIONS = 64
 PULL_LIMIT = 60.0
-# Timeout in seconds for asking a registry for an image, when other nodes have one of that name.
-_REGISTRY_LIMIT = 4.0
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-Credentials = Callable[[], Awaitable[str]]
 # No image is removed automatically.
 NEVER = Rules(max_age=0, high=0)
-
-
-async def _no_credentials() -> str:
-    return ""
 
 
 class ImageStore:
@@ -98,12 +82,22 @@ class ImageStore:
         self._registries = Registries(insecure_registries, pull_limit, self._fetching)
         self._rules = rules
         self._saving = saving.Images(self._layers.directory, self._layers.recipes)
-        self._puller = Puller(self._registries, self._layers, self._platform, self._partial_blobs, self._pulled)
-        self._pusher = Pusher(self._registries, self._saving, self._layers.incoming, self._threads)
+        self._adding = Adding(self._index, self._layers, self._platform, self._threads)
+        self._exporting = Exporting(self._index, self._layers, self._saving, self._registries, self._threads)
+        self._puller = Puller(self._registries, self._layers, self._platform, self._partial_blobs, self._adding.pulled)
+        self._sources = Sources(self._index, self._registries, self._puller, self._platform)
+        self._policy = PullPolicy(self._index, self._registries, self._sources, self._platform, self._free_space)
         self._collecting: asyncio.Task[None] | None = None
         self.shared = SharedImages(self._index, self._layers, self._saving)
-        # The other nodes of the cluster, while this node is in one.
-        self.nodes: OtherNodes | None = None
+
+    @property
+    def nodes(self) -> "OtherNodes | None":
+        """The other nodes of the cluster, while this node is in one."""
+        return self._sources.nodes
+
+    @nodes.setter
+    def nodes(self, nodes: "OtherNodes | None") -> None:
+        self._sources.nodes = nodes
 
     @property
     def layers_directory(self) -> Path:
@@ -112,8 +106,8 @@ class ImageStore:
 
     async def start(self) -> None:
         """Read the index. Raises OSError, ValueError (the index is damaged: no layer is touched then)."""
-        await self._in_thread(self._index.open)
-        await self._in_thread(self._partial_blobs.open)
+        await in_thread(self._threads, self._index.open)
+        await in_thread(self._threads, self._partial_blobs.open)
         await self._partial_blobs.collect(KEPT)
         self._layers.start()
         self._index.schedule_sync()
@@ -139,40 +133,12 @@ class ImageStore:
         """Find an image by name[:tag], name@sha256:…, an id or the beginning of one. Raises ImageNotFound."""
         return self._index.catalogue.find(reference).image
 
-    async def provide(self, reference: str, credentials: Credentials = _no_credentials) -> StoredImage:
+    async def provide(self, reference: str, credentials: Credentials = no_credentials) -> StoredImage:
         """The image for a task: this node's, or if it has none, another node's or the registry's.
 
         `credentials` (Docker's X-Registry-Auth) is only called if a registry may be asked. Raises what `pull` does.
         """
-        with suppress(ImageNotFound):
-            found = self._index.catalogue.find(reference).image
-            if reference.startswith("sha256:") or self._platform.runs(found.config.os, found.config.architecture):
-                return found
-            # The stored image is for another platform. If the registry has no better one, it may still run, emulated.
-            with suppress(FlotaError):
-                return await self.pull(reference, await credentials())
-            return found
-        auth = await credentials()
-        copied = await self._from_nodes(reference, auth)
-        if copied is not None:
-            return copied
-        try:
-            return await self.pull(reference, auth)
-        except RegistryUnavailable as error:
-            # Other nodes may have the registry's image.
-            with suppress(FlotaError):
-                if (copied := await self._from_nodes(reference, auth, registry_is_away=True)) is not None:
-                    return copied
-            if not isinstance(error, RegistryUnreachable):
-                raise
-            # Clusters without a registry load their images, so this one was simply not loaded.
-            raise ImageNotFound(f"no such image: {reference} (on this node, and {error})") from None
-        except ResourceExhausted:
-            halves = await self._partial_blobs.collect(0)
-            if not await self._references.collect(replace(self._rules, high=1, low=0), urgent=True) and not halves:
-                raise
-            await self._layers.until_deleted()
-            return await self.pull(reference, auth)
+        return await self._policy.provide(reference, credentials)
 
     async def pull(
         self, reference: str, auth: str = "", report: Report = ignore, platform: MachinePlatform | None = None
@@ -182,13 +148,7 @@ class ImageStore:
         `auth` is Docker's X-Registry-Auth, `report` gets progress messages, `platform` is this node's if None. Raises
         ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
-        name = _name(reference)
-        if name.digest and platform is None:
-            with suppress(ImageNotFound):
-                return self._index.catalogue.find(str(name)).image
-        with as_api_errors():
-            image_id = await self._puller.pull(name, auth, report, platform or self._platform)
-        return self._index.catalogue.find(image_id).image
+        return await self._sources.pull(reference, auth, report, platform)
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:
         """Pin a name for a service, so that all nodes run the same image: to the registry's digest, or to the id of an
@@ -196,67 +156,25 @@ class ImageStore:
 
         Raises ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
-        name = _name(reference)
-        if self.nodes is not None and not name.digest:
-            there = await self.nodes.find(str(name))
-            mine = self._own(name)
-            if mine and (there is None or there.several_platforms):
-                raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
-            if mine:
-                return resolved(mine, self._index.configuration(mine))
-            if there is not None and there.id and not there.several_platforms:
-                try:
-                    async with asyncio.timeout(_REGISTRY_LIMIT):
-                        return await resolve(self._registries, name, auth)
-                except (FlotaError, TimeoutError):
-                    return ResolveImageResponse(digest=there.id, media_type=CONFIG, platforms=[there.platform])
-        with as_api_errors():
-            return await resolve(self._registries, name, auth)
+        return await self._policy.resolve(reference, auth)
 
     async def signatures(self, reference: str, auth: str = "") -> GetSignaturesResponse:
         """The image's signatures at the registry. Raises ImageNotFound, BadImage, InvalidArgument, PullRefused,
         RegistryUnavailable.
         """
         with as_api_errors():
-            return await signatures(self._registries, _name(reference), auth)
-
-    def _own(self, name: ImageReference) -> str:
-        """The id of this node's image of that name, if the name did not come from a registry; else empty."""
-        images = self._index.catalogue.index.images
-        return next((one for one, record in images.items() if str(name) in unregistered_tags(one, record)), "")
-
-    async def _from_nodes(self, reference: str, auth: str, *, registry_is_away: bool = False) -> StoredImage | None:
-        """Copy an image that is in no registry, or in an unreachable one, from other nodes; None if they have none of
-        that name.
-
-        Raises NodesUnavailable, Unavailable, ResourceExhausted.
-        """
-        name = _name(reference)
-        there = await self.nodes.find(name.digest or str(name)) if self.nodes is not None else None
-        if there is None or not there.holders or self.nodes is None:
-            return None
-        if name.digest not in ("", there.id) and not registry_is_away:
-            # The digest is a registry's.
-            return None
-        if not name.digest and not registry_is_away:
-            with suppress(FlotaError, TimeoutError):
-                async with asyncio.timeout(_REGISTRY_LIMIT):
-                    await resolve(self._registries, name, auth)
-                    return None
-        with as_api_errors():
-            image_id = await self._puller.copy(name, there.id, self.nodes, ignore)
-        return self._index.catalogue.find(image_id).image
+            return await signatures(self._registries, parse_name(reference), auth)
 
     async def tagged(self, reference: str, auth: str = "") -> list[str]:
         """The name with each of its tags at the registry. Raises like `resolve`."""
-        name = _name(reference)
+        name = parse_name(reference)
         with as_api_errors():
             async with self._registries.repository(name, auth) as repository:
                 return [f"{name.familiar_name}:{tag}" for tag in sorted(await repository.tags())]
 
     def names_of(self, reference: str) -> list[str]:
         """The name with each of its tags on this node. Raises ImageNotFound, InvalidArgument."""
-        repository = _name(reference).familiar_name
+        repository = parse_name(reference).familiar_name
         names = [name for image in self.images() for name in image.references]
         found = sorted(name for name in names if ImageReference.parse(name).familiar_name == repository)
         if not found:
@@ -319,31 +237,21 @@ class ImageStore:
 
         Raises BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
-        with as_api_errors():
-            file = await receive(data, self._layers.incoming, self._threads)
-            # Threads cannot be interrupted, and other callers may wait for the layers.
-            return await to_the_end(self._load(file))
+        return await self._adding.load(data)
 
     async def import_image(self, options: ImportImageRequest.Options, data: AsyncIterator[bytes]) -> Image:
         """Make an image of one layer from the tar of a root file system, plain or compressed.
 
         Raises InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
-        wanted = Import(options, self._platform)
-        with as_api_errors():
-            file = await receive(data, self._layers.incoming, self._threads)
-            return await to_the_end(self._import(wanted, file))
+        return await self._adding.import_image(options, data)
 
     async def commit(self, image_id: str, options: CommitOptions, data: AsyncIterator[bytes]) -> Image:
         """Make an image with one more layer, from the tar of that layer.
 
         Raises ImageNotFound, InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
-        wanted = Commit(options, self._index.configuration(image_id))
-        chain = self._index.catalogue.index.images[image_id].layers
-        with self._layers.pinned(chain), as_api_errors():
-            file = await receive(data, self._layers.incoming, self._threads)
-            return await to_the_end(self._commit(wanted, file))
+        return await self._adding.commit(image_id, options, data)
 
     def build_steps(self) -> BuildSteps:
         """For one build, which must close it."""
@@ -351,7 +259,7 @@ class ImageStore:
 
     async def store_built(self, configuration: bytes, names: Sequence[ImageReference]) -> Image:
         """Store an image whose layers an open BuildSteps has. Raises OSError."""
-        return await self._store(FoundImage(configuration, ImageConfig.parse(configuration), (), tuple(names)))
+        return await self._adding.store(FoundImage(configuration, ImageConfig.parse(configuration), (), tuple(names)))
 
     def steps_usage(self) -> tuple[int, float]:
         """Bytes of the cached steps, whose layers images may share, and their last use in seconds since 1970."""
@@ -372,6 +280,13 @@ class ImageStore:
     async def make_room(self) -> None:
         """Collect now if the disk is past its high mark."""
         await self._references.make_room(self._rules)
+
+    async def _free_space(self) -> bool:
+        halves = await self._partial_blobs.collect(0)
+        if not await self._references.collect(replace(self._rules, high=1, low=0), urgent=True) and not halves:
+            return False
+        await self._layers.until_deleted()
+        return True
 
     async def remove(self, reference: str, force: bool = False) -> RemoveImageResponse:
         """Remove a name, and the image with its last one. Raises ImageNotFound, ImageInUse."""
@@ -421,140 +336,18 @@ class ImageStore:
         answer.last_used_at.FromMilliseconds(int(used * 1000))
         return answer
 
-    async def save(self, references: Sequence[str]) -> AsyncIterator[bytes]:
+    def save(self, references: Sequence[str]) -> AsyncIterator[bytes]:
         """A tar with these images. Raises ImageNotFound, InvalidArgument (none), FailedPrecondition."""
-        if not references:
-            raise InvalidArgument("references are missing: which images?")
-        images = self._saved(references)
-        self._saving.check(images)
-        chain = [chain_id for image in images for chain_id in self._index.catalogue.index.images[image.id].layers]
-        with self._layers.pinned(chain), as_api_errors():
-            async for part in saving.parts(lambda write: self._saving.archive(images, write), self._threads):
-                yield part
+        return self._exporting.save(references)
 
     async def push(self, reference: str, auth: str = "", report: Report = ignore) -> str:
         """Push an image to the registry in its name; its digest there.
 
         Raises ImageNotFound, FailedPrecondition, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
-        found = self._index.catalogue.find(reference)
-        if found.name is None or not found.name.tag:
-            raise InvalidArgument.of("reference", reference, "NAME[:TAG] is needed: what it is to be called there")
-        name = replace(found.name, digest="")
-        (image,) = self._saved([str(name)])
-        with self._layers.pinned(self._index.catalogue.index.images[image.id].layers), as_api_errors():
-            index = self._index.catalogue.index
-            known = await self._in_thread(push.origins, index, self._index.manifest, image)
-            pushed = await self._pusher.push(image, name, auth, known, report)
-            await self._remember(image.id, name, pushed)
-        return pushed.digest
-
-    async def _remember(self, image_id: str, name: ImageReference, pushed: Pushed) -> None:
-        """Record the digest that an image has at the registry it was pushed to."""
-        async with self._index.changing:
-            index = self._index.catalogue.index
-            record = index.images.get(image_id)
-            if record is None:
-                return
-            known = replace(record, digests=frozenset({f"{name.name}@{pushed.digest}"}), pulled=True)
-            if record.pulled and record.manifest:
-                await self._index.change(index.with_image(image_id, known, {}))
-                return
-            # With the manifest, the next push knows the layers' digests without recreating them.
-            known = replace(known, manifest=pushed.digest)
-            image = FoundImage(
-                self._index.configuration(image_id),
-                self._index.configs[image_id],
-                (),
-                digests=(pushed.digest,),
-                manifest=pushed.manifest,
-            )
-            await self._index.change(index.with_image(image_id, known, {}), image)
+        return await self._exporting.push(reference, auth, report)
 
     async def check(self, registry: str, auth: str) -> None:
         """Whether a registry takes these credentials. Raises PullRefused, InvalidArgument, RegistryUnavailable."""
         with as_api_errors():
             await self._registries.check(registry, auth)
-
-    def _saved(self, references: Sequence[str]) -> list[SavedImage]:
-        """The images to write; each once, with all the names that were requested."""
-        names: dict[str, list[ImageReference]] = {}
-        for reference in references:
-            found = self._index.catalogue.find(reference)
-            known = names.setdefault(found.image.id, [])
-            if found.name is not None and found.name.tag:
-                known.append(replace(found.name, digest=""))
-        index = self._index.catalogue.index
-        return [
-            SavedImage(
-                image_id,
-                self._index.configuration(image_id),
-                tuple(dict.fromkeys(called)),
-                tuple(index.layers[chain_id] for chain_id in index.images[image_id].layers),
-            )
-            for image_id, called in names.items()
-        ]
-
-    async def _load(self, file: BinaryIO) -> list[Image]:
-        archive = file
-        try:
-            archive = await self._in_thread(make_plain, file, self._layers.incoming)
-            found = await self._in_thread(lambda: archives.read(TarContents(archive), self._platform))
-            loaded = []
-            for image in found:
-                described = await self._store(image)
-                # Report only the names in the archive, not others that the image has here.
-                del described.references[:]
-                described.references.extend(name.familiar for name in image.names)
-                loaded.append(described)
-            return loaded
-        finally:
-            archive.close()
-            file.close()
-
-    async def _import(self, wanted: Import, file: BinaryIO) -> Image:
-        archive = file
-        try:
-            archive = await self._in_thread(make_plain, file, self._layers.incoming)
-            return await self._store(await self._in_thread(wanted.image, archive))
-        finally:
-            archive.close()
-            file.close()
-
-    async def _commit(self, wanted: Commit, file: BinaryIO) -> Image:
-        try:
-            return await self._store(await self._in_thread(wanted.image, file))
-        finally:
-            file.close()
-
-    async def _pulled(self, image: FoundImage) -> str:
-        await self._store(image, pulled=True)
-        return image.id
-
-    async def _store(self, image: FoundImage, *, pulled: bool = False) -> Image:
-        record = ImageRecord(
-            pulled=pulled,
-            used=time.time(),
-            tags=frozenset(str(name) for name in image.names if not name.digest),
-            digests=frozenset(f"{name.name}@{digest}" for name in image.names for digest in image.digests),
-            manifest=image.digests[-1] if image.manifest else "",
-            index=image.digests[0] if image.index else "",
-        )
-        async with self._layers.provided(image) as layers, self._index.changing:
-            record = replace(record, layers=tuple(layers))
-            self._index.configs[image.id] = image.config
-            await self._index.change(self._index.catalogue.index.with_image(image.id, record, layers), image)
-        self._index.schedule_sync()
-        return self._index.catalogue.describe(image.id)
-
-    async def _in_thread(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._threads, lambda: function(*args, **kwargs))
-
-
-def _name(reference: str) -> ImageReference:
-    """Parse a reference. Raises ImageNotFound."""
-    try:
-        return ImageReference.parse(reference).tagged()
-    except ValueError as error:
-        raise ImageNotFound(f"no such image: {reference} ({error})") from None

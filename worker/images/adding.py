@@ -1,0 +1,120 @@
+"""Puts images into the store: pulled, loaded, imported, committed or built."""
+
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import Executor
+from dataclasses import replace
+from typing import BinaryIO
+
+from flota.base.background import to_the_end
+from flota.v1.local_pb2 import (
+    Image,
+    ImportImageRequest,
+)
+from flota.worker.images import archives
+from flota.worker.images.archives import FoundImage
+from flota.worker.images.blocking import in_thread
+from flota.worker.images.committing import Commit, CommitOptions
+from flota.worker.images.contents import TarContents
+from flota.worker.images.errors import as_api_errors
+from flota.worker.images.importing import Import
+from flota.worker.images.index import ImageRecord
+from flota.worker.images.index_store import IndexStore
+from flota.worker.images.layers import Layers
+from flota.worker.images.platforms import MachinePlatform
+from flota.worker.images.uploads import make_plain, receive
+
+
+class Adding:
+    """Unpacks an image's missing layers, then records it in the index."""
+
+    def __init__(self, index: IndexStore, layers: Layers, platform: MachinePlatform, threads: Executor) -> None:
+        self._index = index
+        self._layers = layers
+        self._platform = platform
+        self._threads = threads
+
+    async def load(self, data: AsyncIterator[bytes]) -> list[Image]:
+        """Load all images for this machine from a tar of an OCI layout or of `docker save`, plain or compressed.
+
+        Raises BadImage, ResourceExhausted, Unavailable (the worker stops).
+        """
+        with as_api_errors():
+            file = await receive(data, self._layers.incoming, self._threads)
+            # Threads cannot be interrupted, and other callers may wait for the layers.
+            return await to_the_end(self._load(file))
+
+    async def import_image(self, options: ImportImageRequest.Options, data: AsyncIterator[bytes]) -> Image:
+        """Make an image of one layer from the tar of a root file system, plain or compressed.
+
+        Raises InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
+        """
+        wanted = Import(options, self._platform)
+        with as_api_errors():
+            file = await receive(data, self._layers.incoming, self._threads)
+            return await to_the_end(self._import(wanted, file))
+
+    async def commit(self, image_id: str, options: CommitOptions, data: AsyncIterator[bytes]) -> Image:
+        """Make an image with one more layer, from the tar of that layer.
+
+        Raises ImageNotFound, InvalidArgument, BadImage, ResourceExhausted, Unavailable (the worker stops).
+        """
+        wanted = Commit(options, self._index.configuration(image_id))
+        chain = self._index.catalogue.index.images[image_id].layers
+        with self._layers.pinned(chain), as_api_errors():
+            file = await receive(data, self._layers.incoming, self._threads)
+            return await to_the_end(self._commit(wanted, file))
+
+    async def pulled(self, image: FoundImage) -> str:
+        """Store an image from a registry or another node; its id."""
+        await self.store(image, pulled=True)
+        return image.id
+
+    async def store(self, image: FoundImage, *, pulled: bool = False) -> Image:
+        """Raises BadImage, Unavailable, OSError."""
+        record = ImageRecord(
+            pulled=pulled,
+            used=time.time(),
+            tags=frozenset(str(name) for name in image.names if not name.digest),
+            digests=frozenset(f"{name.name}@{digest}" for name in image.names for digest in image.digests),
+            manifest=image.digests[-1] if image.manifest else "",
+            index=image.digests[0] if image.index else "",
+        )
+        async with self._layers.provided(image) as layers, self._index.changing:
+            record = replace(record, layers=tuple(layers))
+            self._index.configs[image.id] = image.config
+            await self._index.change(self._index.catalogue.index.with_image(image.id, record, layers), image)
+        self._index.schedule_sync()
+        return self._index.catalogue.describe(image.id)
+
+    async def _load(self, file: BinaryIO) -> list[Image]:
+        archive = file
+        try:
+            archive = await in_thread(self._threads, make_plain, file, self._layers.incoming)
+            found = await in_thread(self._threads, lambda: archives.read(TarContents(archive), self._platform))
+            loaded = []
+            for image in found:
+                described = await self.store(image)
+                # Report only the names in the archive, not others that the image has here.
+                del described.references[:]
+                described.references.extend(name.familiar for name in image.names)
+                loaded.append(described)
+            return loaded
+        finally:
+            archive.close()
+            file.close()
+
+    async def _import(self, wanted: Import, file: BinaryIO) -> Image:
+        archive = file
+        try:
+            archive = await in_thread(self._threads, make_plain, file, self._layers.incoming)
+            return await self.store(await in_thread(self._threads, wanted.image, archive))
+        finally:
+            archive.close()
+            file.close()
+
+    async def _commit(self, wanted: Commit, file: BinaryIO) -> Image:
+        try:
+            return await self.store(await in_thread(self._threads, wanted.image, file))
+        finally:
+            file.close()

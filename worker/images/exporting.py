@@ -1,0 +1,100 @@
+"""Takes images out of the store: into an archive, or to a registry."""
+
+from collections.abc import AsyncIterator, Sequence
+from concurrent.futures import Executor
+from dataclasses import replace
+
+from flota.rpc.errors import InvalidArgument
+from flota.v1.image_references import ImageReference
+from flota.worker.images import push, saving
+from flota.worker.images.archives import FoundImage
+from flota.worker.images.blocking import in_thread
+from flota.worker.images.errors import as_api_errors
+from flota.worker.images.index_store import IndexStore
+from flota.worker.images.layers import Layers
+from flota.worker.images.progress import Report, ignore
+from flota.worker.images.push import Pushed, Pusher
+from flota.worker.images.registry.client import Registries
+from flota.worker.images.saving import SavedImage
+
+
+class Exporting:
+    """`images` makes the tars of stored layers again."""
+
+    def __init__(
+        self, index: IndexStore, layers: Layers, images: saving.Images, registries: Registries, threads: Executor
+    ) -> None:
+        self._index = index
+        self._layers = layers
+        self._saving = images
+        self._threads = threads
+        self._pusher = Pusher(registries, images, layers.incoming, threads)
+
+    async def save(self, references: Sequence[str]) -> AsyncIterator[bytes]:
+        """A tar with these images. Raises ImageNotFound, InvalidArgument (none), FailedPrecondition."""
+        if not references:
+            raise InvalidArgument("references are missing: which images?")
+        images = self._saved(references)
+        self._saving.check(images)
+        chain = [chain_id for image in images for chain_id in self._index.catalogue.index.images[image.id].layers]
+        with self._layers.pinned(chain), as_api_errors():
+            async for part in saving.parts(lambda write: self._saving.archive(images, write), self._threads):
+                yield part
+
+    async def push(self, reference: str, auth: str = "", report: Report = ignore) -> str:
+        """Push an image to the registry in its name; its digest there.
+
+        Raises ImageNotFound, FailedPrecondition, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
+        """
+        found = self._index.catalogue.find(reference)
+        if found.name is None or not found.name.tag:
+            raise InvalidArgument.of("reference", reference, "NAME[:TAG] is needed: what it is to be called there")
+        name = replace(found.name, digest="")
+        (image,) = self._saved([str(name)])
+        with self._layers.pinned(self._index.catalogue.index.images[image.id].layers), as_api_errors():
+            index = self._index.catalogue.index
+            known = await in_thread(self._threads, push.origins, index, self._index.manifest, image)
+            pushed = await self._pusher.push(image, name, auth, known, report)
+            await self._remember(image.id, name, pushed)
+        return pushed.digest
+
+    async def _remember(self, image_id: str, name: ImageReference, pushed: Pushed) -> None:
+        """Record the digest that an image has at the registry it was pushed to."""
+        async with self._index.changing:
+            index = self._index.catalogue.index
+            record = index.images.get(image_id)
+            if record is None:
+                return
+            known = replace(record, digests=frozenset({f"{name.name}@{pushed.digest}"}), pulled=True)
+            if record.pulled and record.manifest:
+                await self._index.change(index.with_image(image_id, known, {}))
+                return
+            # With the manifest, the next push knows the layers' digests without recreating them.
+            known = replace(known, manifest=pushed.digest)
+            image = FoundImage(
+                self._index.configuration(image_id),
+                self._index.configs[image_id],
+                (),
+                digests=(pushed.digest,),
+                manifest=pushed.manifest,
+            )
+            await self._index.change(index.with_image(image_id, known, {}), image)
+
+    def _saved(self, references: Sequence[str]) -> list[SavedImage]:
+        """The images to write; each once, with all the names that were requested."""
+        names: dict[str, list[ImageReference]] = {}
+        for reference in references:
+            found = self._index.catalogue.find(reference)
+            known = names.setdefault(found.image.id, [])
+            if found.name is not None and found.name.tag:
+                known.append(replace(found.name, digest=""))
+        index = self._index.catalogue.index
+        return [
+            SavedImage(
+                image_id,
+                self._index.configuration(image_id),
+                tuple(dict.fromkeys(called)),
+                tuple(index.layers[chain_id] for chain_id in index.images[image_id].layers),
+            )
+            for image_id, called in names.items()
+        ]

@@ -1,0 +1,88 @@
+"""Where an image comes from when this node needs it: from its registry or from other nodes."""
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from flota.rpc.errors import FlotaError
+from flota.worker.images.catalogue import StoredImage, parse_name
+from flota.worker.images.errors import ImageNotFound, RegistryUnavailable, RegistryUnreachable, as_api_errors
+from flota.worker.images.index_store import IndexStore
+from flota.worker.images.platforms import MachinePlatform
+from flota.worker.images.progress import Report, ignore
+from flota.worker.images.pull import Puller
+from flota.worker.images.registry.client import Registries
+from flota.worker.images.resolving import resolve
+
+if TYPE_CHECKING:
+    from flota.worker.images.nodes.fetching import OtherNodes
+
+# Timeout in seconds for asking a registry for an image, when other nodes have one of that name.
+REGISTRY_LIMIT = 4.0
+
+
+class Sources:
+    """Chooses between a registry and other nodes. Whether this node's own copy will do is pull_policy.py's question."""
+
+    def __init__(self, index: IndexStore, registries: Registries, puller: Puller, platform: MachinePlatform) -> None:
+        self._index = index
+        self._registries = registries
+        self._puller = puller
+        self._platform = platform
+        # The other nodes of the cluster, while this node is in one.
+        self.nodes: OtherNodes | None = None
+
+    async def fetch(self, reference: str, auth: str) -> StoredImage:
+        """Get a task's image from other nodes or from its registry. Raises what `pull` does."""
+        copied = await self._from_nodes(reference, auth)
+        if copied is not None:
+            return copied
+        try:
+            return await self.pull(reference, auth)
+        except RegistryUnavailable as error:
+            # Other nodes may have the registry's image.
+            with suppress(FlotaError):
+                if (copied := await self._from_nodes(reference, auth, registry_is_away=True)) is not None:
+                    return copied
+            if not isinstance(error, RegistryUnreachable):
+                raise
+            # Clusters without a registry load their images, so this one was simply not loaded.
+            raise ImageNotFound(f"no such image: {reference} (on this node, and {error})") from None
+
+    async def pull(
+        self, reference: str, auth: str = "", report: Report = ignore, platform: MachinePlatform | None = None
+    ) -> StoredImage:
+        """Pull the image of that name from its registry; a digest that this node has is not pulled again.
+
+        `auth` is Docker's X-Registry-Auth, `report` gets progress messages, `platform` is this node's if None. Raises
+        ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
+        """
+        name = parse_name(reference)
+        if name.digest and platform is None:
+            with suppress(ImageNotFound):
+                return self._index.catalogue.find(str(name)).image
+        with as_api_errors():
+            image_id = await self._puller.pull(name, auth, report, platform or self._platform)
+        return self._index.catalogue.find(image_id).image
+
+    async def _from_nodes(self, reference: str, auth: str, *, registry_is_away: bool = False) -> StoredImage | None:
+        """Copy an image that is in no registry, or in an unreachable one, from other nodes; None if they have none of
+        that name.
+
+        Raises NodesUnavailable, Unavailable, ResourceExhausted.
+        """
+        name = parse_name(reference)
+        there = await self.nodes.find(name.digest or str(name)) if self.nodes is not None else None
+        if there is None or not there.holders or self.nodes is None:
+            return None
+        if name.digest not in ("", there.id) and not registry_is_away:
+            # The digest is a registry's.
+            return None
+        if not name.digest and not registry_is_away:
+            with suppress(FlotaError, TimeoutError):
+                async with asyncio.timeout(REGISTRY_LIMIT):
+                    await resolve(self._registries, name, auth)
+                    return None
+        with as_api_errors():
+            image_id = await self._puller.copy(name, there.id, self.nodes, ignore)
+        return self._index.catalogue.find(image_id).image
