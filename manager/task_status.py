@@ -10,7 +10,8 @@ def note_start(stored: Task, changed: Task) -> None:
         return
     # The stored one first: an older release may have seen it start.
     for status in (stored.status, changed.status):
-        if status.state == TaskState.TASK_STATE_RUNNING:
+        is_dated = status.container.HasField("running_at")
+        if is_dated or status.state == TaskState.TASK_STATE_RUNNING:
             changed.running_since.CopyFrom(status.applied_at)
-            changed.running_since_on_node.CopyFrom(status.timestamp)
+            changed.running_since_on_node.CopyFrom(status.container.running_at if is_dated else status.timestamp)
             return

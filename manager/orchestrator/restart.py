@@ -45,7 +45,10 @@ def ran_for(task: Task) -> float | None:
     """
     if not task.HasField("running_since_on_node"):
         return None
-    return max(0.0, seconds(task.status.timestamp) - seconds(task.running_since_on_node))
+    container = task.status.container
+    ran_once = container.HasField("first_ended_at") and not container.local_restarts
+    end = container.first_ended_at if ran_once else task.status.timestamp
+    return max(0.0, seconds(end) - seconds(task.running_since_on_node))
 
 
 def ended_by_itself(task: Task) -> bool:

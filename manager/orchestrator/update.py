@@ -98,7 +98,9 @@ class _Step:
         if too_many and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
             return None if by_user else self._fail_by(bad[0])
         to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
-        unproven = any(one.outcome in (Outcome.STARTING, Outcome.WATCHED) for one in self.verdicts.values())
+        outcomes = {verdict.outcome for verdict in self.verdicts.values()}
+        unproven = bool(outcomes & {Outcome.STARTING, Outcome.WATCHED})
+        unproven |= Outcome.AWAY in outcomes and Outcome.PROVEN not in outcomes and not to_do
         if not self.busy and not self.filled and not unproven and not by_user:
             stall = stall_of(self.service, self.live, to_do, plan, self.world)
             if stall is None and not to_do:
@@ -113,7 +115,7 @@ class _Step:
     def _is_busy(self, slot: Slot) -> bool:
         """Whether the slot counts against parallelism."""
         verdict = self.verdicts.get(slot.key)
-        if verdict is None or verdict.outcome is Outcome.LATE:
+        if verdict is None or verdict.outcome in (Outcome.LATE, Outcome.AWAY, Outcome.LOST):
             return False
         task = verdict.task
         if verdict.outcome is Outcome.STARTING:
@@ -240,16 +242,23 @@ class _Step:
         if self.dirty:
             return self._fail_by(self.verdicts[self.dirty[0].key])
         current = (task for slot in self.live for task in slot.live)
-        ran = len(bad) < len(self.verdicts) or any(has_proven_itself(service, one, self.plan, world) for one in current)
-        if bad and not ran:
-            return self._fail_by(bad[0])
-        remark = f", though {len(bad)} of {len(self.verdicts)} new tasks failed" if bad else ""
-        return update_status.completed(service, world.now, remark)
+        lost = [one for one in self.verdicts.values() if one.outcome in (Outcome.AWAY, Outcome.LOST)]
+        ran = len(bad) + len(lost) < len(self.verdicts)
+        if (bad or lost) and not ran and not any(has_proven_itself(service, one, self.plan, world) for one in current):
+            return self._fail_by((bad or lost)[0])
+        remarks = [
+            f"{len(some)} of {len(self.verdicts)} new tasks {fate}"
+            for some, fate in ((bad, "failed"), (lost, "went with a node and may not restart"))
+            if some
+        ]
+        return update_status.completed(service, world.now, f", though {' and '.join(remarks)}" if remarks else "")
 
     def _fail_by(self, verdict: Verdict) -> Service:
         failure, task_id = in_words(verdict, self.plan, self.world), verdict.task.id
         if verdict.outcome is Outcome.LATE:
             return self._fail(failure, task_id)
+        if verdict.outcome is Outcome.LOST:
+            return self._fail(failure, task_id, f"because the new version proved itself nowhere: {failure}")
         return self._fail(failure, task_id, f"due to failure or early termination of task {task_id}")
 
     def _fail(self, failure: str, task_id: str = "", because: str = "") -> Service:

@@ -1,7 +1,8 @@
 """How each slot of an update went, judged from the store alone. Pure.
 
 A slot is judged by its witness: the first task of the new version made since the update began. A task that was lost
-with its node, or told to stop, before it had proven itself says nothing about the version: its successor is judged.
+with its node, or told to stop, before it had proven itself says nothing about the version: its successor is judged,
+or the other slots are if the restart policy allows none.
 """
 
 import math
@@ -43,6 +44,9 @@ class Outcome(Enum):
     FAILED = auto()
     # It found no node, or did not start, before the deadline.
     LATE = auto()
+    # It was lost with its node, and may have no successor. While it is AWAY, the node may yet return with it.
+    AWAY = auto()
+    LOST = auto()
 
 
 @dataclass(frozen=True)
@@ -113,12 +117,12 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
 
 
 def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
-    """A task that is only set aside runs on when its node returns: the slot waits for that."""
+    """A task that is only set aside runs on when its node returns."""
     node = world.node(task.node_id)
     if not is_set_aside(task) or is_terminal(task) or node is None or is_given_up(node):
-        return Verdict(Outcome.FAILED, task)
+        return Verdict(Outcome.LOST, task)
     since, limit = seconds(task.meta.updated_at), deadline_in_silence(service, plan, world)
-    return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
+    return Verdict(Outcome.LOST if is_overdue(service, since, limit, world, decision) else Outcome.AWAY, task)
 
 
 def deadline_in_silence(service: Service, plan: Plan, world: World) -> float:
@@ -182,6 +186,8 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     name = f"task {task.service_annotations.name}.{task.slot or host}"
     if task.slot and host:
         name += f" on {host}"
+    if verdict.outcome is Outcome.LOST and (is_terminal(task) or node is None or is_heard(node) or is_given_up(node)):
+        return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
     if verdict.outcome is Outcome.FAILED:
         restarted = task.status.container.local_restarts and not is_terminal(task)
         return f"{name} {task.status.message if restarted else why_ended(task, node)}"

@@ -14,6 +14,8 @@ from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 FAULT_SECONDS = 6.0
 # Seconds that can lie between a decision and its effect on a container.
 _LAG = 5.0
+# Seconds from the start of a container to the end of its monitor time: 3 s, after its first health check.
+_WATCHED = 5.0
 
 
 def stopped_without_need(record):
@@ -134,12 +136,18 @@ def updates_without_verdict(record):
         expected = "rollback_completed" if deploy.broken else "completed"
         if not deploy.verdict:
             yield deploy.began, f"{name} never ended"
-        elif deploy.verdict != expected:
+        elif deploy.verdict != expected and not _was_crashed_while_watched(record, deploy):
             yield deploy.ended, f"{name} ended as {deploy.verdict}, not as {expected}"
         elif not any(
             run.version == deploy.version and run.started <= deploy.ended for run in record.runs_of(deploy.service)
         ):
             yield deploy.ended, f"{name} ended as {deploy.verdict}, although that version never ran"
+
+
+def _was_crashed_while_watched(record, deploy):
+    """Whether the update was rolled back because the storm killed a new container within the monitor time."""
+    runs = (run for run in record.runs_of(deploy.service) if run.version == deploy.version and run.crashed)
+    return deploy.verdict == "rollback_completed" and any(run.ended - run.started < _WATCHED for run in runs)
 
 
 @dataclass(frozen=True)

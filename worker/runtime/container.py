@@ -82,6 +82,8 @@ class Exit:
     oom_killed: bool = False
     # It ended because the machine went down.
     by_reboot: bool = False
+    # When it ended (Unix seconds); 0 = unknown. A worker that was stalled or stopped learns of it later.
+    at: float = field(default=0.0, compare=False)
 
     def describe(self) -> str:
         """For users; empty for a clean end."""

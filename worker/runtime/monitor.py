@@ -236,7 +236,14 @@ class Monitored:
             self.signal(signal.SIGKILL)
         killed = code != 0 and (os.access(f"{self._bundle}/{_OUT_OF_MEMORY}", os.F_OK) or self._out_of_memory())
         self._close_descriptors()
-        self.exit.set_result(Exit(code, oom_killed=killed, by_reboot=code is None and self._by_reboot))
+        by_reboot = code is None and self._by_reboot
+        self.exit.set_result(Exit(code, oom_killed=killed, by_reboot=by_reboot, at=self._ended_at()))
+
+    def _ended_at(self) -> float:
+        try:
+            return (self._bundle / _EXIT).stat().st_mtime
+        except OSError:
+            return 0.0
 
     def _code(self) -> int | None:
         try:

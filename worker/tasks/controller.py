@@ -103,6 +103,8 @@ class Controller:
         self._launched = found is not None and (
             found.phase == Phase.RUNNING or (found.phase == Phase.ENDED and self.status.state >= STARTING)
         )
+        # Its program ended under no worker: the managers must not be told that it goes on.
+        self.found_ended = found is not None and found.phase == Phase.ENDED and self._launched
         # Whether a container or network attachment of the task may exist on this node.
         self._made = found is not None
         self._is_detached = False
@@ -241,7 +243,7 @@ class Controller:
                 await self._parts.containers.remove(self.id, keep_log=True)
                 self._configs = list(self.task.spec.container.configs)
                 self.prepared = await prepare(self.task, replace(self._parts, again=True))
-                self._crash, self._health = None, None
+                self._crash, self._health, self.found_ended = None, None, False
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except (*_FAULTS, OSError) as error:
                 _log.warning("cannot restart a task", task=self.id, reason=str(error))
@@ -508,7 +510,7 @@ class Controller:
             return
         now = time.time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
-        status.lost = error == _LOST
+        status.lost = error == _LOST or (exit is not None and exit.by_reboot)
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:
             status.container.container_id = container_id(self.id)
@@ -516,7 +518,7 @@ class Controller:
             status.container.unhealthy = unhealthy or unready
             status.container.healthy = state == RUNNING and self._health is not None and not (unhealthy or unready)
             self._restarts.describe(status)
-            self._keep_start_time(known, status)
+            self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):
             status.ports.ports.extend(self.prepared.ports)
         if exit is not None:
@@ -524,7 +526,11 @@ class Controller:
             status.container.oom_killed = exit.oom_killed
         self._observed(self)
 
-    def _keep_start_time(self, known: TaskStatus, status: TaskStatus) -> None:
+    def _keep_start_times(self, known: TaskStatus, status: TaskStatus) -> None:
+        if known.container.HasField("running_at"):
+            status.container.running_at.CopyFrom(known.container.running_at)
+        elif known.state < RUNNING == status.state:
+            status.container.running_at.CopyFrom(status.timestamp)
         if known.container.HasField("started_at"):
             status.container.started_at.CopyFrom(known.container.started_at)
         elif self._pid:

@@ -27,9 +27,10 @@ class LocalRestarts:
     def ended(self, task: Task, status: TaskStatus, outcome: Outcome, now: float) -> float | None:
         """The program has ended: seconds after which to restart it; None if the policy says never."""
         policy, succeeded = task.spec.restart, outcome.state == COMPLETE
+        self._first_end = self._first_end or (outcome.exit.at if outcome.exit is not None else 0.0) or now
         if task.desired_state in ENDINGS or policy.condition == RestartPolicy.CONDITION_NONE:
             return None
-        if task.HasField("set_aside"):
+        if task.HasField("set_aside") or (outcome.exit is not None and outcome.exit.by_reboot):
             # A stand-in may be running.
             return None
         if succeeded and (policy.condition != RestartPolicy.CONDITION_ANY or task.desired_state == COMPLETE):
@@ -38,7 +39,6 @@ class LocalRestarts:
             return None
         started = self._times[-1] if self._times else status.container.started_at.ToNanoseconds() / 1e9
         self._short_runs = short_runs_after(self._short_runs, now - started)
-        self._first_end = self._first_end or now
         return max(_LEAST_DELAY, delay_after(policy, self._short_runs, succeeded))
 
     def restarted(self, outcome: Outcome, now: float) -> str:
@@ -48,9 +48,9 @@ class LocalRestarts:
         return f"restarted {times} by its node while no manager answered, last after: {outcome.error or 'exit code 0'}"
 
     def describe(self, status: TaskStatus) -> None:
-        """Write the restarts into a new status."""
-        if self._times:
-            status.container.local_restarts = len(self)
+        """Write the first end and the restarts into a new status."""
+        status.container.local_restarts = len(self)
+        if self._first_end:
             status.container.first_ended_at.FromNanoseconds(round(self._first_end * 1e9))
 
     def _attempts(self, task: Task, now: float) -> int:

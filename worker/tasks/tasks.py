@@ -181,7 +181,7 @@ class Tasks:
         """
         controller = self._controllers[assigned.id]
         status = controller.status
-        goes_on = not controller.ends and (controller.runs or status.state < STARTING)
+        goes_on = not (controller.ends or controller.found_ended) and (controller.runs or status.state < STARTING)
         if assigned.HasField("set_aside") and goes_on:
             confirmation = TaskStatus()
             confirmation.CopyFrom(status)

@@ -1731,6 +1731,7 @@ class ContainerStatus(_message.Message):
     HEALTHY_FIELD_NUMBER: _builtins.int
     LOCAL_RESTARTS_FIELD_NUMBER: _builtins.int
     FIRST_ENDED_AT_FIELD_NUMBER: _builtins.int
+    RUNNING_AT_FIELD_NUMBER: _builtins.int
     container_id: _builtins.str
     pid: _builtins.int
     exit_code: _builtins.int
@@ -1748,8 +1749,12 @@ class ContainerStatus(_message.Message):
 
     @_builtins.property
     def first_ended_at(self) -> _timestamp_pb2.Timestamp:
-        """With local_restarts: when its program ended for the first time, by its node's clock."""
+        """When its program ended for the first time, and when the task first became RUNNING, by its node's clock. A status
+        replaces those before it that no manager took, and may be made long after the end: its own time says neither.
+        """
 
+    @_builtins.property
+    def running_at(self) -> _timestamp_pb2.Timestamp: ...
     def __init__(
         self,
         *,
@@ -1762,10 +1767,11 @@ class ContainerStatus(_message.Message):
         healthy: _builtins.bool = ...,
         local_restarts: _builtins.int = ...,
         first_ended_at: _timestamp_pb2.Timestamp | None = ...,
+        running_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first_ended_at", b"first_ended_at", "running_at", b"running_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "healthy", b"healthy", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["container_id", b"container_id", "exit_code", b"exit_code", "first_ended_at", b"first_ended_at", "healthy", b"healthy", "local_restarts", b"local_restarts", "oom_killed", b"oom_killed", "pid", b"pid", "running_at", b"running_at", "started_at", b"started_at", "unhealthy", b"unhealthy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -54,8 +55,11 @@ async def test_a_signal_reaches_the_first_process(world: World, runtime: Runtime
     await runtime.create(container)
     await runtime.launch(container.id)
     await eventually(lambda: "ready" in world.output(container))
+    before = time.time()
     await runtime.signal(container.id, signal.SIGTERM)
-    assert await runtime.wait(container.id) == Exit(5)
+    assert (end := await runtime.wait(container.id)) == Exit(5)
+    # File times are as coarse as the kernel's tick.
+    assert before - 0.1 <= end.at <= time.time()
     assert world.output(container) == ["ready", "got"]
     await runtime.signal(container.id, signal.SIGTERM)
 

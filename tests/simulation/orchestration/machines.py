@@ -115,7 +115,7 @@ class Kernel(Node):
         states = {}
         for id, exit in self.exits.items():
             if exit.done():
-                states[id] = ContainerState(Phase.ENDED, exit=Exit(exit.result().code))
+                states[id] = ContainerState(Phase.ENDED, exit=exit.result())
             else:
                 states[id] = ContainerState(Phase.RUNNING if id in self.programs else Phase.CREATED, pid=4711)
         return states
@@ -200,7 +200,7 @@ class Machine:
         for id in lost:
             # Its log is left.
             self.kernel.take(id)
-            self.kernel.end(id, 255)
+            self.kernel.exits[id].set_result(Exit(None, by_reboot=True))
 
     def boot(self) -> None:
         self.set()

@@ -251,3 +251,27 @@ async def test_a_task_that_its_silent_node_starts_after_its_stand_in_is_one_of_t
     stand_in, original = world.runs(service_id)
     assert original.task.id == task.id
     assert world.programs(service_id) == [stand_in]
+
+
+@pytest.mark.parametrize("then", ["stays away", "reboots", "is drained"])
+@story(3)
+async def test_the_other_slots_decide_an_update_that_loses_a_task_that_may_not_restart(world: Weather, then) -> None:
+    spec = world.spec("once")
+    spec.replicated.replicas, spec.update.parallelism = 3, 1
+    spec.task.restart.condition, spec.update.monitor.seconds = RestartPolicy.CONDITION_NONE, 20
+    spec.update.delay.seconds = 15
+    service_id = await world.deploy(spec)
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(8)
+    [new] = [one for one in world.programs(service_id) if one.task.spec.container.image == "app:2"]
+    await new.machine.lose_power()
+    await asyncio.sleep(5)
+    if then == "reboots":
+        new.machine.boot()
+    elif then == "is drained":
+        await world.set_availability(new.machine.id, _DRAIN)
+    await asyncio.sleep(90)
+    status = world.store.services.get(service_id).update_status
+    assert status.state == UpdateStatus.STATE_COMPLETED
+    assert "1 of 3 new tasks went with a node" in status.message
+    assert [one.task.spec.container.image for one in world.programs(service_id)] == ["app:2"] * 2

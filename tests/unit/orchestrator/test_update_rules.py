@@ -3,6 +3,7 @@
 import pytest
 
 from flota.manager.orchestrator.update_plan import Plan
+from flota.manager.task_status import note_start
 from flota.specs.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
@@ -396,4 +397,29 @@ def test_a_task_that_its_node_restarted_has_failed_if_it_crashed_within_the_moni
     task.status.container.first_ended_at.seconds = task.running_since_on_node.seconds + ran_for
     update.tables.now += 60
     update.go()
+    assert update.state == state
+
+
+@pytest.mark.parametrize("reported", [RUNNING, FAILED], ids=["restarted", "ended"])
+@pytest.mark.parametrize(("ran_for", "state"), [(2, UpdateStatus.STATE_PAUSED), (20, UpdateStatus.STATE_COMPLETED)])
+def test_a_task_whose_start_no_manager_heard_of_is_judged_by_how_long_it_ran(ran_for, state, reported) -> None:
+    update = Update(1, monitor=10)
+    update.image("app:2")
+    update.go()
+    (task,) = update.tables.wanted()
+    began = task.running_since_on_node.seconds
+    task.ClearField("running_since")
+    task.ClearField("running_since_on_node")
+    task.status.state = TaskState.TASK_STATE_STARTING
+    update.tables.now += 60
+    told = Task()
+    told.CopyFrom(task)
+    told.status.state = reported
+    told.status.timestamp.seconds = told.status.applied_at.seconds = began + 60
+    told.status.container.running_at.seconds = began
+    told.status.container.first_ended_at.seconds = began + ran_for
+    told.status.container.local_restarts = int(reported == RUNNING)
+    note_start(task, told)
+    update.tables.tasks.put(told)
+    update.go(seconds=30)
     assert update.state == state

@@ -1,6 +1,7 @@
 """Each check of the storm finds the harm that it is named for, and nothing in a storm without harm."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -17,6 +18,10 @@ def stopped(name, at=50.0, **more):
     return run(name, told=at, ended=at + 3, status=0, **more)
 
 
+def crashed(name, at):
+    return replace(run(name, ended=at), crashed=True)
+
+
 def cut(seconds):
     return Event("cut", 40.0, 40.0 + seconds, silent=("w1",), away=("w1",), disturbs=True)
 
@@ -27,6 +32,7 @@ def record(*runs, **more):
 
 DRAIN = Event("drain", 40.0, 60.0, drained=("w1",))
 POWER = Event("power", 50.0, 60.0, powerless=("w1",))
+ROLLED_BACK = Deploy("web", "v0", False, 0, 30, "rollback_completed")
 SUCCEEDED = run("job1.0", started=38.0, ended=43.0, status=0)
 CASES = [
     (checks.stopped_without_need, 1, record(stopped("agent.0"), run("agent.0", "w2"), events=[cut(10)])),
@@ -52,6 +58,8 @@ CASES = [
     (checks.updates_without_verdict, 1, record(deploys=[Deploy("web", "v1", False, 1.0, 9.0, "completed")])),
     (checks.updates_without_verdict, 1, record(run("web.1"), deploys=[Deploy("web", "v0", True, 0, 9, "completed")])),
     (checks.updates_without_verdict, 0, record(run("web.1"), deploys=[Deploy("web", "v0", False, 0, 9, "completed")])),
+    (checks.updates_without_verdict, 0, record(crashed("web.1", 2.0), deploys=[ROLLED_BACK])),
+    (checks.updates_without_verdict, 1, record(crashed("web.1", 8.0), deploys=[ROLLED_BACK])),
 ]
 
 

@@ -121,3 +121,21 @@ async def test_a_task_that_may_have_a_stand_in_is_not_restarted():
     one = await crashed(node, made)
     await one.until("FAILED")
     assert node.notes.count("launch") == 1
+
+
+@virtual
+async def test_every_later_status_says_when_the_first_run_began_and_ended():
+    node = Alone()
+    one = Life(node, task())
+    await one.until("RUNNING")
+    began = one.controller.status.timestamp
+    node.end(one.controller.id, 1)
+    await asyncio.sleep(1)
+    ended = one.controller.status.container.first_ended_at
+    await asyncio.sleep(10)
+    node.managers.set()
+    node.end(one.controller.id, 1)
+    await one.until("FAILED")
+    container = one.controller.status.container
+    assert ended.seconds
+    assert (container.running_at, container.first_ended_at) == (began, ended)
