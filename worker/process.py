@@ -21,6 +21,7 @@ from flota.door.proxy import close as close_door
 from flota.overlay import Network
 from flota.overlay.diagnostics.checkup import NetworkChecks
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
+from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.servers import local_server
 from flota.v1.containers_pb2_grpc import add_ContainersServicer_to_server
@@ -79,7 +80,9 @@ from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.state_machine import is_over
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.tasks.template import NodeFacts, as_it_runs
+from flota.worker.transfer.calls import TransferCalls
 from flota.worker.volume_calls import VolumeCalls
+from flota.worker.volume_copies import Copies
 from flota.worker.volume_users import ServiceUsers, service_users
 from flota.worker.volumes import Volumes
 
@@ -177,6 +180,7 @@ class Worker:
         # While the machine is a member of a cluster.
         self._enrolment: Enrolment | None = None
         self._runtime.volumes.service_users = self._volume_users
+        self._copies = Copies(self._runtime.volumes)
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start with this configuration; `stack` ends it.
@@ -306,6 +310,7 @@ class Worker:
                     lambda place: self._enrolment is not None and self._enrolment.autonomy.avoids(place),
                 ),
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
+                "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership),
             }
         )
         await server.start()
@@ -349,6 +354,11 @@ class Worker:
         if self._enrolment is None:
             raise FailedPrecondition("this node is in no swarm, and on none of its networks")
         return await self._enrolment.session.attach_network(request)
+
+    def _membership(self) -> tuple[Identity, str]:
+        if self._enrolment is None:
+            raise FailedPrecondition("this node is in no swarm")
+        return self._enrolment.identity, self.config.data_path_address
 
     def _is_connected(self) -> bool:
         return self._enrolment is not None and self._enrolment.session.connected

@@ -57,6 +57,11 @@ class Volume:
     created: str
     labels: dict[str, str] = field(default_factory=dict)
     options: dict[str, str] = field(default_factory=dict)
+    # Of a copy (volume_copies.py): the id of the home whose data it has.
+    copy_of: str = ""
+    # The state that it got from another node; serial 0 = no whole one.
+    epoch: int = 0
+    serial: int = 0
 
 
 @dataclass(frozen=True)
@@ -72,14 +77,16 @@ class Volumes:
     def __init__(self, directory: Path) -> None:
         self.changed: Callable[[], None] = lambda: None
         self.service_users: Callable[[list[str]], Awaitable[ServiceUsers]] = no_services
-        self._directory = directory
+        # Copies that a transfer writes to.
+        self.receiving: set[str] = set()
+        self.directory = directory
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def restrict_access(self) -> None:
         """Let only root read the volumes: they have passwords and setuid programs. Blocks. Raises OSError."""
-        private_directories.directory(self._directory)
-        for file in self._directory.glob("*/volume.json"):
+        private_directories.directory(self.directory)
+        for file in self.directory.glob("*/volume.json"):
             file.chmod(0o600)
 
     async def use(
@@ -95,8 +102,8 @@ class Volumes:
         if new_options:
             await self._take_over_options(mount)
         volume = await self.hold(user, mount)
-        async with self._lock(name):
-            data = self._directory / name / "_data"
+        async with self.lock(name):
+            data = self.directory / name / "_data"
             if volume.options and not await asyncio.to_thread(mounts.is_mounted, data):
                 await volume_mounts.mount(name, volume.options, data)
             if volume.options:
@@ -108,9 +115,10 @@ class Volumes:
     async def hold(self, user: str, mount: Mount) -> Volume:
         """Create the volume of `mount` if needed; `user` uses it until `release`. Raises BadContainer, OSError."""
         name = mount.source
-        _check_name(name)
+        check_name(name)
+        self._check_not_received(name)
         driver = mount.volume_driver if mount.HasField("volume_driver") else None
-        async with self._lock(name):
+        async with self.lock(name):
             volume = await self._get_or_create(name, driver, mount.volume_labels)
             self._add_user(name, user)
             return volume
@@ -120,9 +128,9 @@ class Volumes:
         if self._is_empty():
             return
         for held in await asyncio.to_thread(self._used_by, user):
-            async with self._lock(held.name):
+            async with self.lock(held.name):
                 (held / "users" / user).unlink(missing_ok=True)
-                volume = self._read(held.name)
+                volume = self.get(held.name)
                 # A disk that an operator has mounted at a plain volume stays.
                 if volume is not None and volume.options and not self.users(held.name):
                     await shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
@@ -134,8 +142,9 @@ class Volumes:
         """
         if not name:
             name, labels = secrets.token_hex(32), {**labels, ANONYMOUS: ""}
-        _check_name(name)
-        async with self._lock(name):
+        check_name(name)
+        self._check_not_received(name)
+        async with self.lock(name):
             volume = await self._get_or_create(name, driver, labels)
             if user:
                 self._add_user(name, user)
@@ -150,17 +159,17 @@ class Volumes:
 
     def mountpoint(self, name: str) -> Path:
         """The directory that containers see."""
-        return self._directory / name / "_data"
+        return self.directory / name / "_data"
 
     def all(self) -> list[Volume]:
         """All volumes, by name; a BrokenVolume for each that cannot be read."""
-        names = sorted(os.listdir(self._directory)) if self._directory.is_dir() else []
-        return [volume for name in names if (volume := self._read(name))]
+        names = sorted(os.listdir(self.directory)) if self.directory.is_dir() else []
+        return [volume for name in names if (volume := self.get(name))]
 
     def users(self, name: str) -> set[str]:
         """The containers that use a volume."""
         with suppress(FileNotFoundError):
-            return set(os.listdir(self._directory / name / "users"))
+            return set(os.listdir(self.directory / name / "users"))
         return set()
 
     async def remove(self, name: str) -> None:
@@ -195,16 +204,24 @@ class Volumes:
         return gone
 
     def _check_unused(self, name: str) -> None:
-        if not _NAME.fullmatch(name) or self._read(name) is None:
+        if not _NAME.fullmatch(name) or self.get(name) is None:
             raise VolumeNotFound(f"no such volume: {name}")
         if users := self.users(name):
             raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
+        if name in self.receiving:
+            raise VolumeInUse(f"volume {name} is a copy that is being received")
+
+    def _check_not_received(self, name: str) -> None:
+        """A transfer holds the volume's lock for as long as it lasts."""
+        if name in self.receiving:
+            raise BadContainer(f"volume {name} is a copy that is being received")
 
     async def _delete(self, name: str) -> None:
-        async with self._lock(name):
+        self._check_unused(name)
+        async with self.lock(name):
             self._check_unused(name)
-            await shares.call(("unmount", name), partial(mounts.unmount_below, self._directory / name))
-            await asyncio.to_thread(mounts.delete, self._directory / name)
+            await shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
+            await asyncio.to_thread(mounts.delete, self.directory / name)
         self.changed()
 
     async def _take_over_options(self, mount: Mount) -> None:
@@ -213,44 +230,46 @@ class Volumes:
         Containers that use it keep the mount that they have.
         """
         name = mount.source
-        _check_name(name)
+        check_name(name)
         wanted = _options(name, mount.volume_driver)
-        async with self._lock(name):
-            known = self._read(name)
+        async with self.lock(name):
+            known = self.get(name)
             if known is None or not known.options or not wanted or wanted == known.options:
                 return
-            trial = self._directory / name / "trial"
+            trial = self.directory / name / "trial"
             trial.mkdir(exist_ok=True)
             try:
                 await volume_mounts.mount(name, wanted, trial)
                 # Not in a thread: a container that is being created must not find the directory between the two.
                 _replace_mount(trial, self.mountpoint(name))
-                await asyncio.to_thread(self._write, replace(known, options=wanted))
+                await asyncio.to_thread(self.write, replace(known, options=wanted))
             finally:
                 mounts.unmount(trial)
         self.changed()
 
     def _add_user(self, name: str, user: str) -> None:
-        users = self._directory / name / "users"
+        users = self.directory / name / "users"
         users.mkdir(exist_ok=True)
         (users / user).touch()
 
     def _is_empty(self) -> bool:
         try:
-            with os.scandir(self._directory) as volumes:
+            with os.scandir(self.directory) as volumes:
                 return next(volumes, None) is None
         except FileNotFoundError:
             return True
 
     def _used_by(self, user: str) -> list[Path]:
-        return [file.parent.parent for file in self._directory.glob(f"*/users/{user}")]
+        return [file.parent.parent for file in self.directory.glob(f"*/users/{user}")]
 
     async def _get_or_create(self, name: str, driver: Driver | None, labels: Mapping[str, str]) -> Volume:
         """`driver` None accepts an existing volume with any options. Raises BadContainer, OSError."""
         wanted = _options(name, driver or Driver())
-        known = self._read(name)
+        known = self.get(name)
         if isinstance(known, BrokenVolume):
             raise BadContainer(f"volume {name} is here, but cannot be used: {known.trouble}")
+        if known is not None and known.copy_of:
+            raise BadContainer(f"volume {name} is a copy, which flota overwrites: it cannot be mounted")
         if known is not None:
             if driver is not None and wanted != known.options:
                 raise BadContainer(
@@ -258,34 +277,39 @@ class Volumes:
                 )
             return known
         volume = Volume(name, datetime.now(UTC).isoformat(), dict(labels), wanted)
-        await asyncio.to_thread(self._create_files, volume)
+        await asyncio.to_thread(self.create_files, volume)
         self.changed()
         return volume
 
-    def _create_files(self, volume: Volume) -> None:
-        directory = self._directory / volume.name
-        private_directories.directory(self._directory)
+    def create_files(self, volume: Volume) -> None:
+        """Make an empty volume. Blocks. Raises OSError."""
+        directory = self.directory / volume.name
+        private_directories.directory(self.directory)
         (directory / "_data").mkdir(parents=True, exist_ok=True)
         (directory / "_data").chmod(0o755)
-        self._write(volume)
+        self.write(volume)
 
-    def _write(self, volume: Volume) -> None:
-        write_durably(self._directory / volume.name / "volume.json", json_text(asdict(volume)))
+    def write(self, volume: Volume) -> None:
+        """Replace a volume's record. Blocks. Raises OSError."""
+        write_durably(self.directory / volume.name / "volume.json", json_text(asdict(volume)))
 
-    def _read(self, name: str) -> Volume | None:
+    def get(self, name: str) -> Volume | None:
         """None if there is no such volume."""
-        path = self._directory / name / "volume.json"
+        path = self.directory / name / "volume.json"
         try:
             document = read_json(path)
-            return to_dataclass(Volume, document, path) if document is not None else None
+            # The directory's name counts: a volume that is renamed gets its new record afterwards.
+            return to_dataclass(Volume, {**document, "name": name}, path) if document is not None else None
         except Unreadable as error:
             return BrokenVolume(name, "", trouble=str(error))
 
-    def _lock(self, name: str) -> asyncio.Lock:
+    def lock(self, name: str) -> asyncio.Lock:
+        """Held while a volume is created, changed, or given to a container."""
         return self._locks.setdefault(name, asyncio.Lock())
 
 
-def _check_name(name: str) -> None:
+def check_name(name: str) -> None:
+    """Raises BadContainer."""
     if not _NAME.fullmatch(name):
         raise BadContainer(
             f"invalid volume name {name!r}: letters, digits, _ . and -, at least two, a letter or digit first"

@@ -13,6 +13,7 @@ from flota.v1.auth_pb2 import Authorization, Route, authorization
 _FILES = (
     *("audit", "ca", "checks", "containers", "control", "disks", "dispatcher", "images"),
     *("local", "logs", "raft", "tasks", "upgrades", "users", "volumes"),
+    "volume_transfers",
 )
 _MODULES = [import_module(f"flota.v1.{name}_pb2") for name in _FILES]
 

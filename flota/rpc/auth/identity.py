@@ -15,7 +15,7 @@ from flota.rpc.auth import x509_facts
 from flota.v1.types_pb2 import NodeRole
 
 if TYPE_CHECKING:
-    from ssl import SSLObject
+    from ssl import SSLObject, SSLSocket
 
     from cryptography import x509
 
@@ -124,7 +124,7 @@ class Shown(NamedTuple):
     address: str = ""
 
 
-def shown_in(tls: "SSLObject") -> Shown:
+def shown_in(tls: "SSLObject | SSLSocket") -> Shown:
     """The subject of the peer's certificate."""
     certificate = tls.getpeercert()
     if not certificate:

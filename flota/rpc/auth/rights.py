@@ -18,7 +18,7 @@ Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetS
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/GetStack Control/PlanStack Control/WatchStackRun
-Control/ListRoutes NodeDisks/ListImages
+Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
@@ -39,6 +39,7 @@ Tasks/Exec Tasks/Attach
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
+VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
 """
 

@@ -1387,6 +1387,144 @@ class CertificateRetry(_message.Message):
 Global___CertificateRetry: _TypeAlias = CertificateRetry  # noqa: Y015
 
 @_typing.final
+class VolumeMove(_message.Message):
+    """VolumeMove takes volumes to another node (docs/architecture/volumes.md). Homes that move together have the same one."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Phase:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[VolumeMove._Phase.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        PHASE_UNSPECIFIED: VolumeMove._Phase.ValueType  # 0
+        PHASE_COPYING: VolumeMove._Phase.ValueType  # 1
+        """Tasks run at the source while the target is brought up to date."""
+        PHASE_STOPPING: VolumeMove._Phase.ValueType  # 2
+        """Tasks stop, and none gets a node; then the rest is copied."""
+        PHASE_ARRIVED: VolumeMove._Phase.ValueType  # 3
+        """The target is the home. Tasks start there, and the source's directory becomes a copy."""
+        PHASE_DONE: VolumeMove._Phase.ValueType  # 4
+        PHASE_FAILED: VolumeMove._Phase.ValueType  # 5
+        """The source is still the home."""
+
+    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
+    PHASE_UNSPECIFIED: VolumeMove.Phase.ValueType  # 0
+    PHASE_COPYING: VolumeMove.Phase.ValueType  # 1
+    """Tasks run at the source while the target is brought up to date."""
+    PHASE_STOPPING: VolumeMove.Phase.ValueType  # 2
+    """Tasks stop, and none gets a node; then the rest is copied."""
+    PHASE_ARRIVED: VolumeMove.Phase.ValueType  # 3
+    """The target is the home. Tasks start there, and the source's directory becomes a copy."""
+    PHASE_DONE: VolumeMove.Phase.ValueType  # 4
+    PHASE_FAILED: VolumeMove.Phase.ValueType  # 5
+    """The source is still the home."""
+
+    class _Cause:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _CauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[VolumeMove._Cause.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        CAUSE_USER: VolumeMove._Cause.ValueType  # 0
+        CAUSE_DRAIN: VolumeMove._Cause.ValueType  # 1
+        CAUSE_CONSTRAINTS: VolumeMove._Cause.ValueType  # 2
+        """A writer's constraints exclude the source."""
+
+    class Cause(_Cause, metaclass=_CauseEnumTypeWrapper): ...
+    CAUSE_USER: VolumeMove.Cause.ValueType  # 0
+    CAUSE_DRAIN: VolumeMove.Cause.ValueType  # 1
+    CAUSE_CONSTRAINTS: VolumeMove.Cause.ValueType  # 2
+    """A writer's constraints exclude the source."""
+
+    @_typing.final
+    class EpochsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ID_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SOURCE_ID_FIELD_NUMBER: _builtins.int
+    TARGET_ID_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    BEGAN_AT_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    STOPPED_AT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    phase: Global___VolumeMove.Phase.ValueType
+    cause: Global___VolumeMove.Cause.ValueType
+    source_id: _builtins.str
+    target_id: _builtins.str
+    """Empty in a move that failed because no node can take the tasks."""
+    bytes_per_second: _builtins.int
+    """0 = no limit."""
+    size_bytes: _builtins.int
+    """Disk space that the volumes took when the move began."""
+    error: _builtins.str
+    """For people: why it failed."""
+    failures: _builtins.int
+    """Failures in a row of a move that managers began; they try again later."""
+    @_builtins.property
+    def epochs(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Of the homes that move together: id → epoch at the source."""
+
+    @_builtins.property
+    def began_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp:
+        """When the phase began."""
+
+    @_builtins.property
+    def stopped_at(self) -> _timestamp_pb2.Timestamp:
+        """When running tasks were told to stop; unset = none ran."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        phase: Global___VolumeMove.Phase.ValueType = ...,
+        cause: Global___VolumeMove.Cause.ValueType = ...,
+        source_id: _builtins.str = ...,
+        target_id: _builtins.str = ...,
+        epochs: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        bytes_per_second: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        error: _builtins.str = ...,
+        failures: _builtins.int = ...,
+        began_at: _timestamp_pb2.Timestamp | None = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        stopped_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "since", b"since", "stopped_at", b"stopped_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["began_at", b"began_at", "bytes_per_second", b"bytes_per_second", "cause", b"cause", "epochs", b"epochs", "error", b"error", "failures", b"failures", "id", b"id", "phase", b"phase", "since", b"since", "size_bytes", b"size_bytes", "source_id", b"source_id", "stopped_at", b"stopped_at", "target_id", b"target_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeMove: _TypeAlias = VolumeMove  # noqa: Y015
+
+@_typing.final
 class VolumeHome(_message.Message):
     """VolumeHome says which node has the data of a local volume with one writer (docs/volumes.md)."""
 
@@ -1399,6 +1537,7 @@ class VolumeHome(_message.Message):
     HOSTNAME_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     WRITERS_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     """The volume's. Services that wrote to one name on different nodes before there were homes have a home each."""
@@ -1413,6 +1552,10 @@ class VolumeHome(_message.Message):
     def writers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names of the services that have been its writer."""
 
+    @_builtins.property
+    def move(self) -> Global___VolumeMove:
+        """The move in progress, or the last one."""
+
     def __init__(
         self,
         *,
@@ -1423,10 +1566,11 @@ class VolumeHome(_message.Message):
         hostname: _builtins.str = ...,
         epoch: _builtins.int = ...,
         writers: _abc.Iterable[_builtins.str] | None = ...,
+        move: Global___VolumeMove | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "move", b"move"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "id", b"id", "meta", b"meta", "name", b"name", "node_id", b"node_id", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,91 @@
+"""What a tree holds: attributes and block hashes by path, and one digest of it all.
+
+Blocks are hashed with XXH3 and a random seed, so nobody can prepare two contents with one hash. A block of zeros has
+the hash 0 and holes have none: a huge sparse file costs nothing, and the digest does not depend on where holes are.
+"""
+
+import os
+import secrets
+import struct
+from array import array
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest, xxh3_128_intdigest
+
+BLOCK = 16 << 10
+# Files are read, and their hashes kept, in chunks of so many blocks.
+BLOCKS_IN_CHUNK = 32
+CHUNK = BLOCK * BLOCKS_IN_CHUNK
+ZEROS = bytes(BLOCK)
+# The number of a chunk, and the bytes of its hashes.
+_RECORD = struct.Struct("<QH")
+_DIGESTS = (1 << 128) - 1
+
+# Number of a chunk → the hashes of its blocks.
+Hashes = dict[int, list[int]]
+
+
+class Entry(NamedTuple):
+    """One path. `stamp` stands for the source's inode, size and ctime when it was read; 0 = read it again."""
+
+    attributes: bytes
+    modified: int
+    blocks: bytes = b""
+    stamp: int = 0
+
+
+class Index:
+    """Entries by path. `digest` covers paths, attributes and contents; not times, which file systems round."""
+
+    def __init__(self, seed: int | None = None) -> None:
+        self.seed = secrets.randbits(63) if seed is None else seed
+        self.entries: dict[str, Entry] = {}
+        self.digest = 0
+        self._of_zeros = xxh3_64_intdigest(ZEROS, self.seed)
+
+    def put(self, path: str, entry: Entry) -> None:
+        """Add or replace."""
+        self.remove(path)
+        self.entries[path] = entry
+        self.digest = (self.digest + self._digest_of(path, entry)) & _DIGESTS
+
+    def remove(self, path: str) -> None:
+        """Also if there is none."""
+        if (old := self.entries.pop(path, None)) is not None:
+            self.digest = (self.digest - self._digest_of(path, old)) & _DIGESTS
+
+    def hashes_of(self, data: bytes) -> list[int]:
+        """One for each block; the last block may be short."""
+        seed, view, size = self.seed, memoryview(data), len(data)
+        hashes = [xxh3_64_intdigest(view[at : at + BLOCK], seed) for at in range(0, size, BLOCK)]
+        if self._of_zeros in hashes:
+            hashes = [0 if one == self._of_zeros else one for one in hashes]
+        if (rest := size % BLOCK) and not data[-1] and data.endswith(ZEROS[:rest]):
+            hashes[-1] = 0
+        return hashes
+
+    def _digest_of(self, path: str, entry: Entry) -> int:
+        return xxh3_128_intdigest(b"\0".join((os.fsencode(path), entry.attributes, entry.blocks)), self.seed)
+
+
+def packed(hashes: Hashes) -> bytes:
+    """For `Entry.blocks`; without zeros at the end of a chunk, so that equal contents give equal bytes."""
+    records = []
+    for number in sorted(hashes):
+        some = hashes[number]
+        count = len(some)
+        while count and not some[count - 1]:
+            count -= 1
+        if count:
+            records.append(_RECORD.pack(number, 8 * count) + array("Q", some[:count]).tobytes())
+    return b"".join(records)
+
+
+def unpacked(blocks: bytes) -> Hashes:
+    """The reverse. Raises struct.error, ValueError."""
+    hashes, at = {}, 0
+    while at < len(blocks):
+        number, size = _RECORD.unpack_from(blocks, at)
+        at += _RECORD.size + size
+        hashes[number] = array("Q", blocks[at - size : at]).tolist()
+    return hashes

@@ -1,0 +1,162 @@
+"""The helper process that receives a tree into a copy: it accepts one sender, tells what it has, and applies passes."""
+
+import errno
+import hmac
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from flota.worker.transfer import frames, helper, journal, system
+from flota.worker.transfer.applier import Applier
+from flota.worker.transfer.connection import Connection
+from flota.worker.transfer.differ import scan
+from flota.worker.transfer.frames import Change
+from flota.worker.transfer.helper import Order
+from flota.worker.transfer.index import Index
+from flota.worker.transfer.tree import TransferError
+
+# A port is open only until its sender has connected.
+PORTS = range(7954, 7962)
+# Serials from here on mark the last pass of a move, and are in no order with others.
+MOVE_SERIALS = 1 << 62
+# Seconds to wait for a free port, and for the sender.
+_PORT_LIMIT, _SENDER_LIMIT = 20.0, 60.0
+_ROOM_CHECK_EVERY = 8 << 20
+# What a new file takes at least.
+_FILE_BYTES = 4096
+
+
+def main(next_order: Callable[[], Order]) -> None:
+    """An order without a sender only finishes an interrupted pass."""
+    order = next_order()
+    directory = Path(order["directory"])
+    if order["sender_id"]:
+        with _listen(order["host"]) as listener:
+            helper.say(port=listener.getsockname()[1])
+            connection = _accept(listener, order)
+        try:
+            _receive(connection, directory, order)
+        except helper.FAILURES as error:
+            helper.say(error=helper.words(error))
+            _refuse(connection, helper.words(error))
+    else:
+        journal.replay(directory)
+        helper.say(done=True)
+
+
+def _listen(host: str) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    deadline = time.monotonic() + _PORT_LIMIT
+    while time.monotonic() < deadline:
+        for port in PORTS:
+            try:
+                return socket.create_server((host, port), family=family)
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+        time.sleep(0.2)
+    raise TransferError(f"TCP ports {PORTS[0]} to {PORTS[-1]} are in use")
+
+
+def _accept(listener: socket.socket, order: Order) -> Connection:
+    """Strangers are turned away, and the wait goes on."""
+    deadline, last = time.monotonic() + _SENDER_LIMIT, ""
+    while (left := deadline - time.monotonic()) > 0:
+        listener.settimeout(left)
+        connection = None
+        try:
+            connection = Connection(listener.accept()[0], Path(order["identity"]), order["sender_id"], accepts=True)
+            hello = connection.read()
+            if hello.kind != frames.HELLO or not hmac.compare_digest(hello.data, order["token"].encode()):
+                raise TransferError("wrong token")
+            if hello.number != frames.VERSION:
+                raise TransferError(f"the sender speaks version {hello.number}, this node {frames.VERSION}")
+            connection.wait_without_limit()
+            return connection
+        except helper.FAILURES as error:
+            last = last if isinstance(error, TimeoutError) else f" (turned away: {helper.words(error)})"
+            if connection is not None:
+                connection.close()
+    raise TransferError(f"the sender did not connect to TCP {listener.getsockname()[1]}{last}")
+
+
+def _refuse(connection: Connection, why: str) -> None:
+    with suppress(OSError):
+        connection.write(Change(frames.FAILED, data=why.encode(errors="replace")))
+        connection.flush()
+
+
+def _receive(connection: Connection, directory: Path, order: Order) -> None:
+    journal.replay(directory)
+    applier = Applier(directory / "_data", scan(directory / "_data"))
+    _tell(connection, applier.index)
+    epoch = order["epoch"]
+    while True:
+        try:
+            begin = connection.read()
+        except EOFError:
+            return
+        if begin != Change(frames.BEGIN, "", epoch):
+            raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
+        serial = _store_pass(applier, directory, epoch, _changes(connection, directory), order["whole"])
+        helper.say(epoch=epoch, serial=serial)
+        connection.write(Change(frames.DONE, data=applier.index.digest.to_bytes(16)))
+        connection.flush()
+
+
+def _tell(connection: Connection, index: Index) -> None:
+    connection.write(Change(frames.SEED, "", index.seed))
+    for path, entry in index.entries.items():
+        for at in range(0, len(entry.blocks), frames.LARGEST_DATA):
+            connection.write(Change(frames.BLOCKS, data=entry.blocks[at : at + frames.LARGEST_DATA]))
+        connection.write(Change(frames.ENTRY, path, entry.modified, entry.attributes))
+    connection.write(Change(frames.DONE))
+    connection.flush()
+
+
+def _changes(connection: Connection, directory: Path) -> Iterator[Change]:
+    """Those of one pass, with its END. It fails before the disk is full, which other tasks need too."""
+    unchecked = 0
+    while (change := connection.read()).kind != frames.END:
+        unchecked += len(change.data) + _FILE_BYTES
+        if unchecked >= _ROOM_CHECK_EVERY:
+            unchecked = 0
+            if not all(system.room(directory)):
+                raise TransferError("the disk is nearly full")
+        yield change
+    yield change
+
+
+def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> Iterator[Change]:
+    for change in changes:
+        if change.kind == frames.END and (epoch, change.number) <= had and (epoch < had[0] or had[1] < MOVE_SERIALS):
+            raise TransferError(f"state {epoch}.{change.number} was refused: the copy has {had[0]}.{had[1]}")
+        yield change
+
+
+def _store_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change], whole: bool) -> int:
+    had = journal.state(directory)
+    is_staged = whole and had[1] != 0
+    if is_staged:
+        journal.stage(directory, epoch, _in_order(changes, had, epoch))
+        changes = journal.staged(directory)
+        next(changes)
+    else:
+        journal.record(directory, epoch, 0)
+    end = journal.apply(applier, changes)
+    is_same = end.data == applier.index.digest.to_bytes(16)
+    if is_staged and not is_same:
+        journal.record(directory, epoch, 0)
+        journal.discard(directory)
+    if not is_same:
+        raise TransferError("the copy differs from the volume after a pass")
+    journal.record(directory, epoch, end.number)
+    if is_staged:
+        journal.discard(directory)
+    return end.number
+
+
+if __name__ == "__main__":
+    helper.run(main)

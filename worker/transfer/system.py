@@ -1,0 +1,59 @@
+"""System calls for files that Python's os module lacks. All raise OSError."""
+
+import ctypes
+import errno
+import os
+
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+_libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
+_PUNCH_HOLE_KEEP_SIZE = 0x03
+_SYNC_FILE_RANGE_WRITE = 2
+# statfs(2): TMPFS_MAGIC, RAMFS_MAGIC.
+_IN_MEMORY = (0x01021994, 0x858458F6)
+_ZEROS = bytes(1 << 20)
+# A transfer leaves this much of the target's disk free: a twentieth, at most 1 GiB.
+_RESERVE_SHARE, _LARGEST_RESERVE = 20, 1 << 30
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+
+
+def sync_file_system(descriptor: int) -> None:
+    """syncfs(2)."""
+    _check(_libc.syncfs(descriptor))
+
+
+def begin_writeback(descriptor: int) -> None:
+    """Start writing a file's dirty pages, so that a later sync has less to wait for."""
+    _libc.sync_file_range(descriptor, 0, 0, _SYNC_FILE_RANGE_WRITE)
+
+
+def punch_hole(descriptor: int, offset: int, length: int) -> None:
+    """Make a range read as zeros; by writing them where the file system has no holes."""
+    try:
+        _check(_libc.fallocate(descriptor, _PUNCH_HOLE_KEEP_SIZE, offset, length))
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+        end = min(offset + length, os.fstat(descriptor).st_size)
+        while offset < end:
+            offset += os.pwrite(descriptor, _ZEROS[: end - offset], offset)
+
+
+def is_in_memory(descriptor: int) -> bool:
+    """Whether the file system never writes pages back: there a store into a mapped file may change no time stamp."""
+    status = (ctypes.c_long * 32)()
+    _check(_libc.fstatfs(descriptor, status))
+    return status[0] & 0xFFFFFFFF in _IN_MEMORY
+
+
+def room(place: "int | os.PathLike[str]") -> tuple[int, int]:
+    """The bytes and the files that transfers may still use on a file system."""
+    disk = os.statvfs(place)
+    reserve = min(disk.f_blocks * disk.f_frsize // _RESERVE_SHARE, _LARGEST_RESERVE)
+    # btrfs has no fixed number of inodes, and reports none.
+    return max(0, disk.f_bavail * disk.f_frsize - reserve), disk.f_favail if disk.f_files else 1 << 62

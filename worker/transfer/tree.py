@@ -1,0 +1,103 @@
+"""Reads a directory tree that a container may be changing, without ever leaving it.
+
+Every step is one name relative to an open directory, and follows no link. A file is first opened with O_PATH, which
+touches no device and waits for no pipe; what is read afterwards is that very inode, through /proc/self/fd.
+"""
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+# Each level of directories takes a descriptor.
+DEEPEST = 400
+DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+# The name is gone, or is no directory any longer.
+GONE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+ROOT = "."
+
+
+class TransferError(Exception):
+    """A transfer cannot go on. The message is for users."""
+
+
+@contextmanager
+def opened(root: Path) -> Iterator[int]:
+    """A descriptor of the tree's root, whose path is flota's own."""
+    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def walk(root: int) -> Iterator[tuple[str, int, str, os.stat_result]]:
+    """Path, open parent, name and status of the root and all below it; sorted, each directory before its content.
+
+    Raises TransferError, OSError.
+    """
+    yield ROOT, root, ".", os.fstat(root)
+    levels = [_level("", os.open(".", DIRECTORY, dir_fd=root))]
+    try:
+        while levels:
+            prefix, parent, names = levels[-1]
+            for name in names:
+                try:
+                    status = os.stat(name, dir_fd=parent, follow_symlinks=False)
+                    inner = os.open(name, DIRECTORY, dir_fd=parent) if stat.S_ISDIR(status.st_mode) else None
+                except OSError as error:
+                    if error.errno in GONE:
+                        continue
+                    raise
+                if inner is None:
+                    yield prefix + name, parent, name, status
+                    continue
+                levels.append(_level(f"{prefix}{name}/", inner))
+                if len(levels) > DEEPEST + 1:
+                    raise TransferError(f"directories are nested more than {DEEPEST} deep below {prefix[:60]!r}")
+                # By its own descriptor: the name may lead elsewhere by now.
+                yield prefix + name, inner, ".", status
+                break
+            else:
+                os.close(levels.pop()[1])
+    finally:
+        for _, descriptor, _ in levels:
+            os.close(descriptor)
+
+
+def _level(prefix: str, directory: int) -> tuple[str, int, Iterator[str]]:
+    names: list[str] = []
+    try:
+        with suppress(FileNotFoundError):
+            names = sorted(os.listdir(directory))
+    except BaseException:
+        os.close(directory)
+        raise
+    return prefix, directory, iter(names)
+
+
+def pin(parent: int, name: str) -> int:
+    """A descriptor of whatever has the name now, without opening it. Raises OSError."""
+    return os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+
+
+def path_of(pinned: int) -> str:
+    """A path that leads to a pinned inode; to a symbolic link itself, not to its target."""
+    return f"/proc/self/fd/{pinned}"
+
+
+def measure(root: Path) -> tuple[int, int]:
+    """The disk space that a tree takes, and its number of files. Raises TransferError, OSError."""
+    size = files = 0
+    linked: set[tuple[int, int]] = set()
+    with opened(root) as descriptor:
+        for *_, status in walk(descriptor):
+            if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
+                if (status.st_dev, status.st_ino) in linked:
+                    continue
+                linked.add((status.st_dev, status.st_ino))
+            size += status.st_blocks * 512
+            files += 1
+    return size, files

@@ -1,0 +1,225 @@
+"""Copies of volumes on this node, and how a directory changes its role (docs/architecture/volumes.md).
+
+The copy of NAME is the volume NAME.copy, which no container may mount. Only a copy is ever overwritten: any other
+volume that is in the way gets a new name. Each step is durable, and can be repeated after a crash.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import structlog
+
+from flota.base.background import to_the_end
+from flota.rpc.auth.identity import Identity
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
+from flota.worker.runtime import mounts
+from flota.worker.transfer import sessions
+from flota.worker.volumes import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
+
+_log = structlog.get_logger("volumes")
+# Seconds for which containers that have ended may still have a volume.
+_RELEASE_LIMIT = 10.0
+_RELEASE_POLL = 0.01
+
+
+def copy_name(name: str) -> str:
+    """The name of a volume's copy."""
+    return f"{name}.copy"
+
+
+class Copies:
+    """Methods raise FlotaError, BadContainer (an invalid name), OSError."""
+
+    def __init__(self, volumes: Volumes) -> None:
+        self.volumes = volumes
+        self._receivers: dict[str, sessions.Receiver] = {}
+
+    def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
+        """Why a volume can neither be moved nor be replaced; empty if it can."""
+        if isinstance(volume, BrokenVolume):
+            return volume.trouble
+        if as_copy and not volume.copy_of:
+            return f"volume {volume.name} is no copy, and has the name that the copy needs"
+        if volume.options:
+            return f"volume {volume.name} has driver options"
+        if not as_copy and mounts.is_mounted(self.volumes.mountpoint(volume.name)):
+            return f"a disk is mounted at volume {volume.name}"
+        return ""
+
+    def source(self, name: str, epoch: int) -> Path:
+        """The data of a volume of which this node is the home in `epoch`."""
+        volume = self._plain(name)
+        if volume is None or volume.copy_of:
+            raise VolumeNotFound(f"no such volume: {name}")
+        return self.volumes.mountpoint(name)
+
+    @asynccontextmanager
+    async def unused(self, name: str) -> AsyncIterator[None]:
+        """Wait until no container has the volume; those that want it then wait until the block ends."""
+        deadline = asyncio.get_running_loop().time() + _RELEASE_LIMIT
+        while True:
+            async with self.volumes.lock(name):
+                if not (users := self.volumes.users(name)):
+                    yield
+                    return
+            if asyncio.get_running_loop().time() > deadline:
+                raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
+            await asyncio.sleep(_RELEASE_POLL)
+
+    @asynccontextmanager
+    async def receiving(
+        self, identity: Identity, host: str, request: ReceiveVolumeRequest
+    ) -> AsyncIterator[sessions.Receiver]:
+        """A receiver for the volume's copy, which is created if needed. Ends an earlier receiver."""
+        name = copy_name(request.name)
+        check_name(request.name)
+        await self.retire(
+            RetireVolumeRequest(name=request.name, home_id=request.home_id, epoch=request.epoch, undo=True)
+        )
+        async with self._copy_alone(request.name):
+            await self._prepare(request)
+            async with sessions.receiving(identity, host, self.volumes.directory / name, request) as receiver:
+                self._receivers[request.name] = receiver
+                self.volumes.receiving.add(name)
+                try:
+                    yield receiver
+                finally:
+                    del self._receivers[request.name]
+                    self.volumes.receiving.discard(name)
+
+    async def _prepare(self, request: ReceiveVolumeRequest) -> None:
+        name = copy_name(request.name)
+        copy = self._plain(name, as_copy=True)
+        is_other = copy is not None and bool(request.created) and copy.created != request.created
+        if copy is not None and (copy.epoch > request.epoch or (is_other and copy.serial)):
+            # It is of an earlier volume of this name, or newer than the sender: it may be all that is left of either.
+            await self._rename(copy, self._free_name(request.name, copy.epoch), copy_of="")
+            copy = None
+        created = request.created or datetime.now(UTC).isoformat()
+        wanted = replace(copy or Volume(name, created), labels=dict(request.labels), copy_of=request.home_id)
+        if (wanted := replace(wanted, created=request.created or wanted.created)) != copy:
+            await asyncio.to_thread(self.volumes.create_files if copy is None else self.volumes.write, wanted)
+            self.volumes.changed()
+
+    async def adopt(self, request: AdoptCopyRequest) -> str:
+        """Make the copy the volume. Returns the new name of a volume that was in the way."""
+        name, state = request.name, (request.epoch, request.serial)
+        check_name(name)
+        new_state = (request.new_epoch or request.epoch + 1, request.serial)
+        async with self._copy_alone(name), self.volumes.lock(name):
+            there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
+            if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
+                copy, there = there, None
+            elif copy is not None and (self.volumes.directory / copy.name / "journal").exists():
+                await sessions.replay(self.volumes.directory / copy.name)
+                copy = self._plain(copy.name, as_copy=True)
+            if copy is None or not copy.serial:
+                raise FailedPrecondition(f"this node has no whole copy of volume {name}")
+            # A round of copies may have come after the one that the managers know.
+            if copy.name != name and (copy.epoch != request.epoch or copy.serial < request.serial):
+                raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
+            aside = await self._set_aside(there) if there is not None else ""
+            if copy.name != name:
+                # Its absence tells that no container has had the volume since.
+                with suppress(FileNotFoundError):
+                    (self.volumes.directory / copy.name / "users").rmdir()
+            await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
+            return aside
+
+    async def retire(self, request: RetireVolumeRequest) -> None:
+        """Make the volume a copy, in place of an older one."""
+        name = request.name
+        check_name(name)
+        if not self._may_retire(request):
+            return
+        async with self._copy_alone(name), self.unused(name):
+            volume = self._plain(name)
+            if volume is None or not self._may_retire(request):
+                return
+            if (older := self._plain(copy_name(name), as_copy=True)) is not None:
+                await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
+            # The record first: from then on no container can mount it.
+            volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=request.serial)
+            await asyncio.to_thread(self.volumes.write, volume)
+            await self._rename(volume, copy_name(name))
+
+    def _may_retire(self, request: RetireVolumeRequest) -> bool:
+        volume = self.volumes.get(request.name)
+        if volume is None or not request.undo:
+            return volume is not None and volume.epoch <= request.epoch
+        is_untouched = not (self.volumes.directory / request.name / "users").exists()
+        return bool(volume.copy_of) or (is_untouched and volume.serial > 0 and volume.epoch == request.epoch + 1)
+
+    async def set_aside(self, name: str) -> str:
+        """Rename a volume that is not the home's to NAME.diverged-EPOCH; returns that name, or "" if it had no data."""
+        check_name(name)
+        async with self.volumes.lock(name):
+            volume = self._plain(name)
+            return await self._set_aside(volume) if volume is not None else ""
+
+    async def _set_aside(self, volume: Volume) -> str:
+        if users := self.volumes.users(volume.name):
+            raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")
+        if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):
+            await asyncio.to_thread(mounts.delete, self.volumes.directory / volume.name)
+            self.volumes.changed()
+            return ""
+        name = self._free_name(volume.name, volume.epoch)
+        await self._rename(volume, name, copy_of="")
+        _log.warning("a volume was set aside", volume=volume.name, new_name=name)
+        return name
+
+    def _free_name(self, name: str, epoch: int) -> str:
+        names = (f"{name}.diverged-{epoch}{f'-{number}' if number > 1 else ''}" for number in count(1))
+        return next(one for one in names if not (self.volumes.directory / one).exists())
+
+    async def _rename(
+        self, volume: Volume, name: str, copy_of: str | None = None, epoch: int = 0, serial: int = 0
+    ) -> None:
+        """The directory first, then its record."""
+        renamed = replace(
+            volume, name=name, copy_of=volume.copy_of if copy_of is None else copy_of,
+            epoch=epoch or volume.epoch, serial=serial or volume.serial,
+        )  # fmt: skip
+
+        def rename() -> None:
+            directory = self.volumes.directory
+            (directory / volume.name).rename(directory / name)
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+            self.volumes.write(renamed)
+
+        await to_the_end(asyncio.to_thread(rename))
+        self.volumes.changed()
+
+    def _plain(self, name: str, as_copy: bool = False) -> Volume | None:
+        volume = self.volumes.get(name)
+        if volume is not None and (obstacle := self.obstacle(volume, as_copy)):
+            raise FailedPrecondition(obstacle)
+        return volume
+
+    @asynccontextmanager
+    async def _copy_alone(self, name: str) -> AsyncIterator[None]:
+        """The lock of a volume's copy, which a receiver holds: that one is ended."""
+        lock = self.volumes.lock(copy_name(name))
+        while lock.locked():
+            if (receiver := self._receivers.get(name)) is not None:
+                receiver.helper.kill()
+            await asyncio.sleep(_RELEASE_POLL)
+        async with lock:
+            yield
+
+
+def _has_files(directory: Path) -> bool:
+    with os.scandir(directory) as entries:
+        return next(entries, None) is not None
