@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
@@ -34,13 +35,14 @@ from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
+from flota.manager.dispatcher.image_keeper import ImageKeeper
 from flota.manager.dispatcher.silent_nodes import SilentNodes
 from flota.manager.leadership import LeaderSupervisor
 from flota.manager.logbroker import LogBroker
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
 from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, VolumeCalls
-from flota.manager.nodecalls.registry import WorkerRegistry
+from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
 from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
@@ -299,6 +301,7 @@ class Manager:
             self._sleeping_services,
             self._log_broker,
             self._node_calls,
+            ImageKeeper(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),
             self._control,
             self._audit,
             StackController(self._operations, self._control.warnings),

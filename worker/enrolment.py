@@ -179,13 +179,14 @@ class Enrolment:
         )
 
     async def _dispatch_messages(self) -> None:
-        """Take the managers' data about this node: labels, confirmed keys, floating addresses."""
+        """Take the managers' data about this node: labels, confirmed keys, floating addresses, registries."""
         async for message in self._session_messages.all():
             # The same mapping: templates are filled in with what is there by then.
             self.labels.clear()
             self.labels.update(message.node.spec.annotations.labels)
             self._network.encryption.confirmed(message.node.description.tunnel_keys)
             self._addresses.on_message(message)
+            self._images.use_registries(message.registry_mirrors, message.insecure_registries)
 
     async def _in_force(self) -> None:
         """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""

@@ -31,6 +31,7 @@ class _Pinned(NamedTuple):
 
     image: str
     platforms: tuple[Platform, ...] = ()
+    warning: str = ""
 
 
 class _NotPinned(Exception):
@@ -42,10 +43,11 @@ async def pin(session: Session, spec: ServiceSpec) -> list[str]:
     # Drop the platforms of the previous image.
     del spec.task.placement.platforms[:]
     try:
-        _set(spec, await _pinned(session, spec.task.container.image))
+        found = await _pinned(session, spec.task.container.image)
     except _NotPinned as failure:
         return [str(failure)]
-    return []
+    _set(spec, found)
+    return [found.warning] if found.warning else []
 
 
 def _set(spec: ServiceSpec, found: _Pinned) -> None:
@@ -80,7 +82,8 @@ async def pin_all(
     async def one(image: str) -> str:
         async with turns:
             try:
-                found, warning = await _pinned(session, image), ""
+                found = await _pinned(session, image)
+                warning = found.warning
             except _NotPinned as failure:
                 found, warning = known.get(image, _Pinned(image)), str(failure)
         for spec in wanted[image]:
@@ -119,7 +122,7 @@ async def _pinned(session: Session, image: str) -> _Pinned:
         ) from None
     # An architecture may have several variants, which managers do not distinguish.
     platforms = [one for index, one in enumerate(found.platforms) if one not in found.platforms[:index]]
-    return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms))
+    return _Pinned(f"{name.familiar}@{found.digest}", tuple(platforms), found.warning)
 
 
 async def _resolve(session: Session, request: ResolveImageRequest) -> ResolveImageResponse:

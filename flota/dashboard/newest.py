@@ -47,7 +47,8 @@ async def take_newest(session: Session, wanted: str) -> tuple[bool, list[str]]:
             raise ClientError(f"{before} names no tag: what is newer than it cannot be known")
         service.spec.task.container.image = before.partition("@")[0]
         warnings[:] = await pin(session, service.spec)
-        if warnings or service.spec.task.container.image == before:
+        after = service.spec.task.container.image
+        if (warnings and "@" not in after) or after == before:
             # Without an answer from the registry the service is not changed.
             return False
         await session.control.UpdateService(
@@ -63,9 +64,10 @@ async def newest(request: web.Request) -> web.StreamResponse:
     """By a click."""
     name = request.match_info["name"]
     changed, warnings = await take_newest(session_of(request), name)
-    if warnings:
+    if warnings and not changed:
         raise ClientError(warnings[0])
-    return await done(request, f"{name} is updated to the newest image" if changed else f"{name} has the newest image")
+    said = f"{name} is updated to the newest image" if changed else f"{name} has the newest image"
+    return await done(request, "; ".join([said, *warnings]))
 
 
 async def _forget_hooks(request: web.Request, service: Service) -> None:
@@ -124,7 +126,7 @@ async def hook(request: web.Request) -> web.StreamResponse:
             except (ClientError, grpc.aio.AioRpcError) as error:
                 text = error.details() if isinstance(error, grpc.aio.AioRpcError) else str(error)
                 return web.json_response({"updated": False, "error": text}, status=502)
-            if warnings:
+            if warnings and not changed:
                 return web.json_response({"updated": False, "error": warnings[0]}, status=502)
-            return web.json_response({"updated": changed})
+            return web.json_response({"updated": changed} | ({"warning": warnings[0]} if warnings else {}))
     return web.json_response({"updated": False, "error": "no such webhook"}, status=404)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc.aio
 
+from flota.gateway.image_warnings import ImageWarnings
 from flota.rpc.channels import local_channel
 from flota.rpc.idempotency import IdempotentCreates
 from flota.v1.containers_pb2_grpc import ContainersStub
@@ -35,6 +36,7 @@ class Backend:
         self.host = host
         self.channel = channel or local_channel(host, [IdempotentCreates()])
         self.cluster = cluster or self.channel
+        self.image_warnings = ImageWarnings()
         self._kept: set[asyncio.Task[None]] = set()
 
     @cached_property

@@ -1,38 +1,44 @@
 """Migration from a Docker swarm to a flota swarm: plans what to create here. Pure.
 
-Networks, configs, secrets and services, in the order in which they can be created. References use names, as ids differ
-between swarms. Docker's API gives no data of volumes or secrets: volumes are not copied, and the user supplies the
-secrets.
+Registry settings, networks, configs, secrets and services, in the order in which they can be created. References use
+names, as ids differ between swarms. Docker's API gives no data of volumes or secrets: volumes are not copied, and the
+user supplies the secrets.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_network
 from typing import Any
 
 from flota.gateway.translation import requests
 from flota.gateway.translation.fields import Fields
 from flota.rpc.errors import FlotaError
+from flota.specs.errors import SpecError
+from flota.specs.rules.images import check_insecure_registry, check_mirror
 from flota.specs.syntax.traefik import follow_labels, web_port
 from flota.v1.front_door import place_of
-from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount
 
 Json = dict[str, Any]
 _DRIVERS = ("overlay", "macvlan", "ipvlan")
+MIRROR, INSECURE = "registry mirror", "insecure registry"
 KINDS = ("network", "config", "secret", "service")
 
 
 @dataclass(frozen=True)
 class DockerSwarm:
-    """Docker's API responses that describe a swarm: GET /networks, /configs, /secrets, /services, /nodes."""
+    """Docker's API responses that describe a swarm: GET /networks, /configs, /secrets, /services, /nodes, /info."""
 
     networks: list[Json] = field(default_factory=list)
     configs: list[Json] = field(default_factory=list)
     secrets: list[Json] = field(default_factory=list)
     services: list[Json] = field(default_factory=list)
     nodes: list[Json] = field(default_factory=list)
+    info: Json = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -41,12 +47,15 @@ class Step:
 
     kind: str
     name: str
-    spec: NetworkSpec | ConfigSpec | SecretSpec | ServiceSpec | None
+    # Of a ClusterSpec only the registry settings count, which are added to this swarm's.
+    spec: ClusterSpec | NetworkSpec | ConfigSpec | SecretSpec | ServiceSpec | None
     why: str = ""
     # It exists here already: nothing to do.
     there: bool = False
     # What changes, or is left to the user.
     notes: tuple[str, ...] = ()
+    # The rest can be done without it.
+    optional: bool = False
 
 
 @dataclass(frozen=True)
@@ -59,7 +68,7 @@ class Plan:
     @property
     def blocked(self) -> list[Step]:
         """Steps that cannot be done."""
-        return [step for step in self.steps if step.spec is None and not step.there]
+        return [step for step in self.steps if step.spec is None and not step.there and not step.optional]
 
 
 def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str, bytes]) -> Plan:
@@ -69,7 +78,8 @@ def plan(source: DockerSwarm, here: Mapping[str, set[str]], secrets: Mapping[str
     """
     names = {each.get("Id", ""): each.get("Name", "") for each in source.networks}
     configurations = {each.get("Name", ""): each for each in source.networks if each.get("ConfigOnly")}
-    steps = [_network(each, here, configurations) for each in source.networks if _is_ours(each)]
+    steps = _registries(source.info.get("RegistryConfig") or {}, here)
+    steps += [_network(each, here, configurations) for each in source.networks if _is_ours(each)]
     steps += [_config(each, here) for each in source.configs]
     steps += [_secret(each, here, secrets) for each in source.secrets]
     missing = {(step.kind, step.name) for step in steps if step.spec is None and not step.there}
@@ -87,6 +97,33 @@ def _with_routes(step: Step, proxy: str) -> Step:
     places = ", ".join(dict.fromkeys(map(place_of, step.spec.routes)))
     routes = [f"its labels for Traefik become routes: {places}"] if places else []
     return replace(step, notes=(*step.notes, *routes, *warnings))
+
+
+def _registries(config: Json, here: Mapping[str, set[str]]) -> list[Step]:
+    """`registry-mirrors` and `insecure-registries` of the daemon that was asked become settings of the whole swarm."""
+    insecure = [name for name, one in (config.get("IndexConfigs") or {}).items() if one.get("Secure") is False]
+    insecure += [one for one in config.get("InsecureRegistryCIDRs") or () if not _is_loopback(one)]
+    mirrors = [one.rstrip("/") for one in config.get("Mirrors") or ()]
+    steps = []
+    for kind, names, check in ((MIRROR, mirrors, check_mirror), (INSECURE, insecure, check_insecure_registry)):
+        for name in dict.fromkeys(names):
+            try:
+                check(name)
+            except SpecError as error:
+                # Without the credentials that older daemons allow in it.
+                steps.append(Step(kind, name.rpartition("@")[2], None, str(error), optional=True))
+                continue
+            spec = ClusterSpec(registry_mirrors=[name]) if kind == MIRROR else ClusterSpec(insecure_registries=[name])
+            there = name in here.get(kind, ())
+            steps.append(Step(kind, name, None if there else spec, there=there))
+    return steps
+
+
+def _is_loopback(addresses: str) -> bool:
+    """Every daemon lists these, and flota needs no setting for them."""
+    with suppress(ValueError):
+        return ip_network(addresses, strict=False).is_loopback
+    return False
 
 
 def _is_ours(network: Json) -> bool:

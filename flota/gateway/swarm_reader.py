@@ -32,7 +32,7 @@ async def read_swarm(host: str) -> DockerSwarm:
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Unavailable(f"Docker at {host} does not answer: {error}") from None
 
-        async def get(kind: str) -> list[dict[str, Any]]:
+        async def get(kind: str) -> Any:
             try:
                 async with session.get(f"{base}/v{version}/{kind}") as answer:
                     told = await answer.json(content_type=None)
@@ -40,8 +40,7 @@ async def read_swarm(host: str) -> DockerSwarm:
                 raise Unavailable(f"Docker at {host} does not answer: {error}") from None
             if answer.status != 200:
                 raise Unavailable(f"Docker at {host} refuses to list its {kind}: {told.get('message', told)}")
-            listed: list[dict[str, Any]] = told
-            return listed
+            return told
 
         return DockerSwarm(
             networks=await get("networks"),
@@ -49,6 +48,7 @@ async def read_swarm(host: str) -> DockerSwarm:
             secrets=await get("secrets"),
             services=await get("services"),
             nodes=await get("nodes"),
+            info=await get("info"),
         )
 
 

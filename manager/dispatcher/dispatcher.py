@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from flota.manager.clock import Clock
-from flota.manager.dispatcher.image_holders import IDS_SINCE
+from flota.manager.dispatcher.image_holders import IDS_SINCE, ImageHolders
 from flota.manager.dispatcher.needed_images import NeededImages
 from flota.manager.dispatcher.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
@@ -97,6 +97,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     def usage(self, node_id: str) -> NodeUsage | None:
         """How full a node is, as far as this leader was told."""
         return self._term.usage.get(node_id) if self._term is not None else None
+
+    def image_holders(self) -> ImageHolders | None:
+        """Which nodes have which images; None while this manager does not lead."""
+        return self._term.images if self._term is not None else None
 
     def _now(self) -> Term:
         if self._term is None:

@@ -5,6 +5,7 @@ holders: nodes that have it by then serve the others.
 """
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from random import Random
 
 from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
@@ -32,15 +33,24 @@ class ImageHolders:
         self._by_id: dict[str, set[str]] = {}
         self._by_name: dict[str, dict[str, set[str]]] = {}
         self._images: dict[str, HeldImage] = {}
+        # Image → nodes that have it from another node.
+        self._copies: dict[str, set[str]] = {}
+        # Node → the image that it is asked to keep a copy of (image_keeper.py).
+        self.keeping: dict[str, str] = {}
+        # Number of reports so far.
+        self.changes = 0
 
     def put(self, node_id: str, held: HeldImages) -> None:
         """All that a node has, in the place of what it had."""
         del held.images[MOST_IMAGES:]
         self._forget(node_id)
         self._told[node_id] = held
+        self.changes += 1
         for image in held.images:
             self._images[image.id] = image
             self._by_id.setdefault(image.id, set()).add(node_id)
+            if image.copied:
+                self._copies.setdefault(image.id, set()).add(node_id)
             for name in (*image.tags, *image.digests):
                 self._by_name.setdefault(name, {}).setdefault(image.id, set()).add(node_id)
 
@@ -55,6 +65,9 @@ class ImageHolders:
             several = len({(one.platform.os, one.platform.architecture) for one in named}) > 1
             own = normal_architecture(self._processor(asking))
             named = [one for one in named if normal_architecture(one.platform.architecture) == own] or named
+            # A name means what it means where it was given.
+            nodes = self._by_name[reference]
+            named = [one for one in named if nodes[one.id] - self._copies.get(one.id, set())] or named
             image_id = max(named, key=lambda one: (one.created_at.ToNanoseconds(), one.id)).id
         return GetImageHoldersResponse(
             id=image_id,
@@ -66,6 +79,22 @@ class ImageHolders:
     def means(self, reference: str, image_id: str) -> bool:
         """Whether an id, a digest or a name with its tag stands for an image, on any platform."""
         return reference == image_id or image_id in self._by_name.get(reference, ())
+
+    def only_copies(self, counts: Callable[[str], bool]) -> dict[str, str]:
+        """The images that exactly one of the nodes that count has, each with that node."""
+        found = {}
+        for image_id, nodes in self._by_id.items():
+            if len(some := list(islice(filter(counts, nodes), 2))) == 1:
+                found[image_id] = some[0]
+        return found
+
+    def called(self, tag: str) -> set[str]:
+        """The images that a full name with its tag stands for on the nodes that have it: one for each platform."""
+        return {self.find(tag, next(iter(nodes))).id for nodes in self._by_name.get(tag, {}).values()}
+
+    def serves(self, node_id: str) -> bool:
+        """Whether a node could give its images to others."""
+        return node_id not in self._told or bool(self._told[node_id].port)
 
     def _holders(self, nodes: Iterable[str]) -> list[GetImageHoldersResponse.Holder]:
         found = []
@@ -90,6 +119,7 @@ class ImageHolders:
                     if not named:
                         del self._by_name[name]
             _drop(self._by_id, image.id, node_id)
+            _drop(self._copies, image.id, node_id)
             if image.id not in self._by_id:
                 self._images.pop(image.id, None)
 

@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from flota.manager.store import Store
 from flota.stacks import records
@@ -16,43 +17,59 @@ from flota.v1.types_pb2 import Mount
 _ID = re.compile(r"(?:sha256:)?([0-9a-f]{1,64})")
 
 
+class Use(NamedTuple):
+    """An image as a spec names it, and the constraints of that spec."""
+
+    image: str
+    constraints: tuple[str, ...]
+
+
 class NeededImages:
     """Answers from the store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         # The images of each packed revision of a stack that the last answer has read.
-        self._unpacked: dict[bytes, frozenset[str]] = {}
+        self._unpacked: dict[bytes, frozenset[Use]] = {}
 
-    async def among(self, references: Sequence[str]) -> list[str]:
-        """Those of the ids, digests and full names that are needed."""
+    async def uses(self) -> set[Use]:
+        """All needed images."""
         store = self._store
         specs = [spec for service in store.services for spec in (service.spec, service.previous_spec)]
         specs += [revision.spec for history in store.histories for revision in history.revisions]
         packed = [one.spec.data for one in store.configs if one.spec.annotations.labels.get(RECORD) == records.REVISION]
         packed += [one.content for one in store.stack_revisions]
         # Stored messages never change, so a thread may read them.
-        return await asyncio.to_thread(self._among, references, specs, packed)
+        return await asyncio.to_thread(self._uses, specs, packed)
 
-    def _among(self, references: Sequence[str], specs: list[ServiceSpec], packed: list[bytes]) -> list[str]:
+    async def among(self, references: Sequence[str]) -> list[str]:
+        """Those of the ids, digests and full names that are needed."""
+        return await asyncio.to_thread(_among, references, await self.uses())
+
+    def _uses(self, specs: list[ServiceSpec], packed: list[bytes]) -> set[Use]:
         self._unpacked = unpacked = {data: self._unpacked.get(data) or _of_revision(data) for data in packed}
-        names, ids = set(), []
-        for image in set(_images(specs)).union(*unpacked.values()):
-            if found := _ID.fullmatch(image):
-                ids.append(f"sha256:{found[1]}")
-            with suppress(ValueError):
-                name = ImageReference.parse(image).tagged()
-                names.add(name.digest or str(name))
-        beginnings = tuple(ids)
-        return [one for one in references if one in names or one.startswith(beginnings)]
+        return set(_images(specs)).union(*unpacked.values())
 
 
-def _of_revision(data: bytes) -> frozenset[str]:
+def _among(references: Sequence[str], uses: Iterable[Use]) -> list[str]:
+    names, ids = set(), []
+    for image in {use.image for use in uses}:
+        if found := _ID.fullmatch(image):
+            ids.append(f"sha256:{found[1]}")
+        with suppress(ValueError):
+            name = ImageReference.parse(image).tagged()
+            names.add(name.digest or str(name))
+    beginnings = tuple(ids)
+    return [one for one in references if one in names or one.startswith(beginnings)]
+
+
+def _of_revision(data: bytes) -> frozenset[Use]:
     revision = records.unpack(data)
     return frozenset(_images(revision.services if revision is not None else ()))
 
 
-def _images(specs: Iterable[ServiceSpec]) -> Iterator[str]:
+def _images(specs: Iterable[ServiceSpec]) -> Iterator[Use]:
     for spec in specs:
-        yield spec.task.container.image
-        yield from (mount.source for mount in spec.task.container.mounts if mount.type == Mount.TYPE_IMAGE)
+        container, constraints = spec.task.container, tuple(spec.task.placement.constraints)
+        yield Use(container.image, constraints)
+        yield from (Use(mount.source, constraints) for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)

@@ -36,6 +36,7 @@ from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, Se
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.objects_pb2 import Cluster, FloatingAddress, Node, NodeDescription, NodeUsage, Task
+from flota.v1.specs_pb2 import ClusterSpec
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 
@@ -168,6 +169,8 @@ class Term:
                     takes_reports=True,
                     floating_addresses=self._floating_addresses(node.id),
                     succeeds_to_floating_addresses=self._succeeds(node.id),
+                    registry_mirrors=self._spec().registry_mirrors,
+                    insecure_registries=self._spec().insecure_registries,
                 )
                 yield sent
                 session.managers = list(sent.managers)
@@ -249,7 +252,7 @@ class Term:
 
     def _images_of(self, node_id: str) -> set[str]:
         """What the images of a node's tasks are called: by digest, if there is one, else by name and tag."""
-        found = set()
+        found = {self.images.keeping[node_id]} if node_id in self.images.keeping else set()
         for task in self._store.tasks.by("node", node_id):
             with suppress(ValueError):
                 name = ImageReference.parse(task.spec.container.image).tagged()
@@ -347,6 +350,7 @@ class Term:
                 if isinstance(event.old, Cluster) and (
                     event.old.floating_addresses != event.object.floating_addresses
                     or event.old.floating_address_successors != event.object.floating_address_successors
+                    or _registries(event.old.spec) != _registries(event.object.spec)
                 ):
                     for session in self._presence.sessions():
                         session.notify()
@@ -473,7 +477,15 @@ class Term:
             or sent.root_ca != self._root_ca
             or list(sent.floating_addresses) != self._floating_addresses(node.id)
             or sent.succeeds_to_floating_addresses != self._succeeds(node.id)
+            or _registries(sent) != _registries(self._spec())
         )
+
+    def _spec(self) -> ClusterSpec:
+        return self._store.cluster.spec if self._store.cluster is not None else ClusterSpec()
+
+
+def _registries(settings: ClusterSpec | SessionMessage) -> tuple[list[str], list[str]]:
+    return list(settings.registry_mirrors), list(settings.insecure_registries)
 
 
 def _address_of(caller: Caller, node: Node) -> str:

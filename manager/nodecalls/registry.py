@@ -1,7 +1,14 @@
-"""Registry lookups for the leader: the worker on the leader's machine makes them."""
+"""What the leader asks of the nodes' image stores. The worker on its own machine makes its registry lookups."""
 
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.v1.local_pb2 import GetSignaturesRequest, GetSignaturesResponse, ResolveImageRequest, ResolveImageResponse
+from flota.v1.local_pb2 import (
+    GetSignaturesRequest,
+    GetSignaturesResponse,
+    KeepImageRequest,
+    KeepImageResponse,
+    ResolveImageRequest,
+    ResolveImageResponse,
+)
 
 
 class WorkerRegistry:
@@ -17,3 +24,8 @@ class WorkerRegistry:
     async def signatures(self, reference: str, registry_auth: str) -> GetSignaturesResponse:
         request = GetSignaturesRequest(reference=reference, registry_auth=registry_auth)
         return await self._nodes.ask(self._node_id, "/flota.v1.Agent/GetSignatures", request, GetSignaturesResponse)
+
+
+async def keep_image(nodes: NodeCalls, node_id: str, request: KeepImageRequest) -> KeepImageResponse:
+    """Have a node copy an image from the others. Raises FlotaError."""
+    return await nodes.ask(node_id, "/flota.v1.Agent/KeepImage", request, KeepImageResponse)

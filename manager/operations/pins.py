@@ -75,7 +75,7 @@ async def pin_all(
             spec.task.container.image = f"{ImageReference.parse(image).tagged().familiar}@{found.digest}"
             if not spec.task.placement.platforms:
                 spec.task.placement.platforms.extend(platforms)
-        return ""
+        return found.warning
 
     warnings = await asyncio.gather(*(pin(image, login) for image, login in wanted))
     return list(dict.fromkeys(filter(None, warnings)))

@@ -38,6 +38,8 @@ def images_of(spec: ServiceSpec) -> list[str]:
 
 
 def check_policy_known(tx: Transaction, spec: ClusterSpec) -> None:
-    """An older manager that leads would let every image in. Raises FailedPrecondition."""
+    """An older manager that leads would let every image in, and tell nodes of no mirror. Raises FailedPrecondition."""
     if spec.allowed_registries:
         tx.check_level("a list of allowed registries", 3)
+    if spec.registry_mirrors or spec.insecure_registries:
+        tx.check_level("a registry mirror or insecure registry of the swarm", 4)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable, Unsupported
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable, Unsupported
 from flota.specs.dockerfile.parser import DockerfileError, is_standard_syntax, parse
 from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
 from flota.specs.errors import SpecError
@@ -185,10 +185,14 @@ class Builder:
         build = Build(place, client, layers, self._runtime, self._networks, self._mounts, self._images.make_room)
         try:
             with as_api_errors():
-                await self._images.make_room()
+                await self._images.make_room(for_build=True)
                 place.mkdir(mode=0o700)
                 _make_skeleton(place / "skeleton")
                 return await self._execute(spec, build)
+        except ResourceExhausted as error:
+            if not await self._images.free_space():
+                raise
+            raise ResourceExhausted(f"{error}; unused images and cached steps are removed now: build again") from None
         finally:
             await to_the_end(_end(build))
 

@@ -70,11 +70,12 @@ class Adding:
         await self.store(image, pulled=True)
         return image.id
 
-    async def store(self, image: FoundImage, *, pulled: bool = False) -> Image:
+    async def store(self, image: FoundImage, *, pulled: bool = False, built: bool = False) -> Image:
         """Raises BadImage, Unavailable, OSError."""
         record = ImageRecord(
             pulled=pulled,
             used=time.time(),
+            built=time.time() if built else 0.0,
             tags=frozenset(str(name) for name in image.names if not name.digest),
             digests=frozenset(f"{name.name}@{digest}" for name in image.names for digest in image.digests),
             manifest=image.digests[-1] if image.manifest else "",

@@ -152,6 +152,9 @@ def choose(descriptors: Sequence[Mapping[str, Any]], platform: MachinePlatform, 
         preference = platform.preference(descriptor.get("platform") or {"os": "", "architecture": ""})
         if preference is not None and (best is None or preference > best[0]):
             best = preference, descriptor
+    if best is None and len(descriptors) == 1 and not descriptors[0].get("platform"):
+        # The field is optional; the configuration says what the image is for.
+        return descriptors[0]
     if best is None:
         there = sorted({_platform_name(one) for one in descriptors})
         raise BadImage(f"{name} is not for this machine ({platform}) but for {', '.join(there) or 'none'}")

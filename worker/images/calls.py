@@ -3,7 +3,7 @@
 import asyncio
 import math
 from collections.abc import AsyncIterator, Coroutine, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from flota.rpc.errors import InvalidArgument
@@ -18,6 +18,8 @@ from flota.v1.local_pb2 import (
     ImportImageResponse,
     InspectImageRequest,
     InspectImageResponse,
+    KeepImageRequest,
+    KeepImageResponse,
     ListImagesRequest,
     ListImagesResponse,
     LoadImageRequest,
@@ -39,6 +41,7 @@ from flota.v1.local_pb2 import (
 )
 from flota.worker.engine_events import EventSource
 from flota.worker.images.config import ImageConfig
+from flota.worker.images.errors import ImageNotFound
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Progress
@@ -78,6 +81,9 @@ class ImageCalls(EventSource):
         if request.all_tags:
             references = await self.image_store.tagged(request.reference, request.registry_auth)
         for reference in references:
+            before = ""
+            with suppress(ImageNotFound):
+                before = self.image_store.here(reference)
             messages: asyncio.Queue[Progress | None] = asyncio.Queue()
             pull = self.image_store.pull(reference, request.registry_auth, messages.put_nowait, platform)
             async with _meanwhile(pull, messages) as pulling:
@@ -87,7 +93,12 @@ class ImageCalls(EventSource):
                     )
                 image = await pulling
             self._record("pull", reference)
-            yield PullImageMessage(image=self.image_store.describe(image.id))
+            yield PullImageMessage(image=self.image_store.describe(image.id), newer=image.id != before)
+
+    async def KeepImage(self, request: KeepImageRequest, context: Any) -> KeepImageResponse:
+        """Raises ImageNotFound, Unavailable, ResourceExhausted."""
+        await self.image_store.keep(request.reference, request.image_id)
+        return KeepImageResponse()
 
     async def PushImage(self, request: PushImageRequest, context: Any) -> AsyncIterator[PushImageMessage]:
         """Raises ImageNotFound, InvalidArgument, FailedPrecondition, PullRefused, RegistryUnavailable."""

@@ -89,9 +89,14 @@ class _Inflate:
 
 
 class _Streams:
-    """One compressed stream after the other, as gzip, xz and bzip2 allow; zeros at the end are padding."""
+    """One compressed stream after the other, as gzip, xz and bzip2 allow; zeros at the end are padding.
 
-    def __init__(self, what: str, source: Readable, decoder: Callable[[], _Decoder]) -> None:
+    With `magic`, so is anything after a stream that does not begin with it: gzip(1) ignores such trailing garbage.
+    """
+
+    def __init__(self, what: str, source: Readable, decoder: Callable[[], _Decoder], magic: bytes = b"") -> None:
+        self._magic = magic
+        self._ended = False
         self._what = what
         self._source = source
         self._new = decoder
@@ -99,12 +104,13 @@ class _Streams:
 
     def read(self, size: int, /) -> bytes:
         try:
-            while True:
+            while not self._ended:
                 data = b""
                 if self._decoder.eof:
                     data = (self._decoder.unused_data or self._source.read(_CHUNK)).lstrip(b"\0")
-                    if not data:
-                        return b""
+                    if not data or not self._magic.startswith(data[: len(self._magic)]):
+                        self._ended = True
+                        break
                     self._decoder = self._new()
                 elif self._decoder.needs_input:
                     data = self._source.read(_CHUNK)
@@ -113,6 +119,7 @@ class _Streams:
                 result = self._decoder.decompress(data, size)
                 if result:
                     return result
+            return b""
         except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
             raise Damaged(f"the {self._what} data is damaged: {error}") from None
 
@@ -138,7 +145,7 @@ class _Zstd:
 
 
 _FORMATS: tuple[tuple[bytes, Callable[[Readable], Readable]], ...] = (
-    (b"\x1f\x8b", lambda source: _Streams("gzip", source, _Inflate)),
+    (b"\x1f\x8b", lambda source: _Streams("gzip", source, _Inflate, b"\x1f\x8b")),
     (b"\x28\xb5\x2f\xfd", _Zstd),
     # Skippable frames (RFC 8878, 3.1.2), which some compressors write first.
     *((bytes((number, 0x2A, 0x4D, 0x18)), _Zstd) for number in range(0x50, 0x60)),

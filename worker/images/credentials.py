@@ -13,11 +13,12 @@ _FORM = "base64 of a JSON object with username and password, or identitytoken, i
 
 @dataclass(frozen=True)
 class Credentials:
-    """A user name and password, or an identity token that is exchanged for access tokens."""
+    """A user name and password, an identity token that is exchanged for access tokens, or an access token."""
 
     user: str = ""
     password: str = field(default="", repr=False)
     identity_token: str = field(default="", repr=False)
+    registry_token: str = field(default="", repr=False)
 
     @property
     def basic(self) -> str:
@@ -31,14 +32,16 @@ def credentials(registry_auth: str) -> Credentials | None:
         return None
     given = _parse(registry_auth)
     token, user, password = (_text(given, key) for key in ("identitytoken", "username", "password"))
+    if access := _text(given, "registrytoken"):
+        if not (access.isascii() and access.isprintable()):
+            raise InvalidArgument(f"invalid registry_auth: registrytoken is not printable ASCII; {_FORM}")
+        return Credentials(registry_token=access)
     if token:
         return Credentials(user, "", token)
     if user:
         return Credentials(user, password)
     if coded := _text(given, "auth"):
         return Credentials(*_decoded(coded))
-    if given.get("registrytoken"):
-        raise InvalidArgument(f"invalid registry_auth: registrytoken is not supported; {_FORM}")
     return None
 
 

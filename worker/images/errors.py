@@ -47,6 +47,14 @@ class RegistryUnavailable(Unavailable):
     """The registry fails or answers incorrectly. The message is for users."""
 
 
+class RateLimited(RegistryUnavailable):
+    """The registry limits requests. The message is for users; `wait` is its Retry-After in seconds, 0 = none."""
+
+    def __init__(self, message: str, wait: float = 0.0) -> None:
+        super().__init__(message)
+        self.wait = wait
+
+
 class RegistryUnreachable(RegistryUnavailable):
     """No connection to the registry. The message is for users."""
 

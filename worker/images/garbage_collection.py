@@ -18,7 +18,7 @@ from flota.v1.local_pb2 import PruneImagesResponse, RemoveImageResponse
 from flota.worker.images import gc_policy
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import ImageInUse, as_api_errors
-from flota.worker.images.gc_policy import CacheMount, Disk, Rules
+from flota.worker.images.gc_policy import CacheMount, Disk, Needed, Rules
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
@@ -28,6 +28,8 @@ from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
 _log = structlog.get_logger("images")
 # Seconds between collections: at most, and at least if `max_age` is short.
 _COLLECT_EVERY, _COLLECT_LEAST = 60.0, 1.0
+# A step of a build is on the disk in its context, in its working directory, and as a tar or a layer.
+_COPIES = 3
 _NEEDED = "needed by services or their rollbacks"
 _PERHAPS_NEEDED = "no manager says whether services need them (`flota image rm` removes them anyway)"
 
@@ -75,6 +77,8 @@ class ImageReferences:
         self._tasks: set[asyncio.Task[None]] = set()
         self.cache_mounts: CacheMounts | None = None
         self.needs: Needs = no_needs
+        # Bytes of the largest layer that a build has made since this process started, or that is cached.
+        self._largest_step = 0
 
     async def stop(self) -> None:
         """Wait for removals in progress."""
@@ -191,22 +195,32 @@ class ImageReferences:
             sizes = (index.layers[chain_id].size for chain_id in gone if chain_id in index.layers)
             return sum(sizes) + max(0, before - self._index.file_size())
 
-    async def make_room(self, rules: Rules) -> None:
-        """Collect now if the disk is past its high mark, and wait until the space is free."""
-        if self._disk().surplus(rules):
-            await self.collect(rules)
+    async def make_room(self, rules: Rules, *, for_build: bool = False) -> None:
+        """Collect now if the disk is past its high mark, and wait until the space is free.
+
+        `for_build`: also if a step as large as earlier ones would not fit.
+        """
+        index = self._index.catalogue.index
+        if for_build:
+            sizes = (index.layers[step.layer].size for step in index.steps.values())
+            self._largest_step = max(self._largest_step, max(sizes, default=0))
+        # A tenth more for what else is written meanwhile.
+        expected = self._largest_step * _COPIES * 11 // 10 if for_build else 0
+        if self._disk(expected).surplus(rules):
+            await self.collect(rules, expected=expected)
             await self._layers.until_deleted()
 
-    async def collect(self, rules: Rules, *, urgent: bool = False) -> list[str]:
+    async def collect(self, rules: Rules, *, urgent: bool = False, expected: int = 0) -> list[str]:
         """Remove what the policy chooses by these rules; the ids, keys and names.
 
         `urgent`: a task cannot get its image otherwise, so those that services need go, too, if a registry has them.
+        `expected` are bytes that must be free, whatever the marks say.
         """
         # What is being deleted must not be counted as used.
         await self._layers.until_deleted()
-        disk = await asyncio.to_thread(self._disk)
+        disk = await asyncio.to_thread(self._disk, expected)
         if await self._partial_blobs.collect(0 if disk.surplus(rules) else KEPT):
-            disk = await asyncio.to_thread(self._disk)
+            disk = await asyncio.to_thread(self._disk, expected)
         mounts = await self._unused_mounts(with_sizes=bool(disk.surplus(rules)))
         now = time.time()
         # The managers are asked only if an image is at stake.
@@ -214,7 +228,7 @@ class ImageReferences:
         needed = await self._needed() if at_stake else None
         async with self._index.changing:
             index = self._index.newest()
-            kept = gc_policy.irreplaceable(index, needed) if needed is None or urgent else needed
+            kept = gc_policy.irreplaceable(index, needed) if needed is None or urgent else set(needed.images)
             gone = gc_policy.garbage(index, self._held() | kept, mounts, rules, disk, now)
             if gone.images or gone.steps:
                 size = gc_policy.freed(index, gone.images, gone.steps)
@@ -234,7 +248,7 @@ class ImageReferences:
         uses = there.last_uses().items()
         return {name: CacheMount(used, await there.size(name) if with_sizes else 0) for name, used in uses}
 
-    async def _needed(self) -> set[str] | None:
+    async def _needed(self) -> Needed | None:
         """The images that services use or can be rolled back to; None if that is not known."""
         known = {
             image_id: {image_id, *record.tags, *(name.rpartition("@")[2] for name in record.digests)}
@@ -246,11 +260,11 @@ class ImageReferences:
         needed = set(answer)
         # Nobody was asked about those that have come meanwhile.
         images = self._index.catalogue.index.images
-        return {image_id for image_id in images if image_id not in known or known[image_id] & needed}
+        return Needed({one for one in images if one not in known or known[one] & needed}, needed.intersection(images))
 
-    def _disk(self) -> Disk:
+    def _disk(self, expected: int) -> Disk:
         there = os.statvfs(self._directory)
-        return Disk((there.f_blocks - there.f_bavail) * there.f_frsize, there.f_blocks * there.f_frsize)
+        return Disk((there.f_blocks - there.f_bavail) * there.f_frsize, there.f_blocks * there.f_frsize, expected)
 
 
 @dataclass(frozen=True)

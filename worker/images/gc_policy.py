@@ -1,18 +1,23 @@
 """The one policy by which images and the build cache are removed automatically. Pure.
 
 What has not been used for too long goes, and when the disk is full the least recently used, until enough is free. The
-two thresholds are those of kubelet's image garbage collection. Images go only if they came from elsewhere or have no
-name: one that was built or loaded here under a name could not be had again.
+two thresholds are those of kubelet's image garbage collection. An image that was loaded, imported or committed stays
+while it has a name: it could not be made again.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from flota.v1.image_references import ImageReference
 from flota.worker.images.index import ImageRecord, Index
 
 # Seconds for which an image stays even when the disk is full: a task may be about to use it.
 MOMENT = 120.0
+# With so many newer ones in its repository an image does not get that time: deploys follow each other quickly.
+NEWER = 10
+# Seconds for which the last build of a repository stays even when the disk is full: it may wait for its deploy.
+LAST_BUILD = 86_400.0
 # Seconds for which cached steps and cache mounts stay without use.
 CACHE_AGE = 7 * 86_400.0
 
@@ -28,15 +33,18 @@ class Rules:
 
 @dataclass(frozen=True)
 class Disk:
-    """The disk that holds the images, in bytes."""
+    """The disk that holds the images, in bytes. `expected` is what a build that is under way may add."""
 
     used: int
     total: int
+    expected: int = 0
 
     def surplus(self, rules: Rules) -> int:
         """Bytes to free."""
-        is_full = rules.high and self.total and self.used * 100 >= self.total * rules.high
-        return self.used - self.total * rules.low // 100 if is_full else 0
+        if not rules.high or not self.total:
+            return 0
+        is_full = self.used * 100 >= self.total * rules.high
+        return max(self.used - self.total * rules.low // 100 if is_full else 0, self.used + self.expected - self.total)
 
 
 @dataclass(frozen=True)
@@ -54,6 +62,15 @@ class Garbage:
     images: list[str] = field(default_factory=list)
     steps: list[str] = field(default_factory=list)
     mounts: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Needed:
+    """Ids of the images that services use or can be rolled back to, and those of them that a service calls by its id:
+    no registry answers to that, even after a push."""
+
+    images: Collection[str]
+    by_id: Collection[str] = ()
 
 
 def choose(index: Index, held: Collection[str], rules: Rules, disk: Disk, now: float) -> list[str]:
@@ -78,13 +95,12 @@ def garbage(
         *((one.used, name) for name, one in mounts.items()),
     ]
     wanted = disk.surplus(rules)
+    spared = _spared(index) if wanted > 0 else {}
     for used, name in sorted(candidates):
         age = now - used
         layers: Sequence[str] = ()
         if (image := index.images.get(name)) is not None:
-            # No task is about to use one whose name a newer image has taken, and builds may follow each other quickly.
-            is_settled = age > MOMENT or (image.replaced and not image.tags and not image.digests)
-            if (image.pulled and 0 < rules.max_age < age) or (wanted > 0 and is_settled):
+            if (image.pulled and 0 < rules.max_age < age) or (wanted > 0 and age >= spared[name]):
                 found.images.append(name)
                 layers = image.layers
         elif age > CACHE_AGE or wanted > 0:
@@ -102,15 +118,31 @@ def garbage(
     return found
 
 
-def irreplaceable(index: Index, needed: Collection[str] | None) -> set[str]:
-    """Those of the `needed` images (None: any may be) that no registry has."""
-    return {
-        image_id
-        for image_id, one in index.images.items()
-        # An image from another node has its id where others have a registry's digest.
-        if (needed is None or image_id in needed)
-        and not (one.pulled and any(not name.endswith(image_id) for name in one.digests))
-    }
+def _spared(index: Index) -> dict[str, float]:
+    """For how many seconds after its last use each image stays on a full disk."""
+    spared = {}
+    repositories: dict[str, list[str]] = defaultdict(list)
+    for image_id, one in index.images.items():
+        names = {ImageReference.parse(name).name for name in one.tags | one.digests}
+        # No task is about to use one whose name a newer image has taken.
+        spared[image_id] = 0.0 if names or one.replaced else MOMENT
+        for name in names:
+            repositories[name].append(image_id)
+    for image_ids in repositories.values():
+        for image_id in sorted(image_ids, key=lambda one: index.images[one].used)[-NEWER:]:
+            spared[image_id] = spared[image_id] or MOMENT
+        last = max(image_ids, key=lambda one: index.images[one].built)
+        if (image := index.images[last]).built and image.tags and not image.is_from_registry(last):
+            spared[last] = LAST_BUILD
+    return spared
+
+
+def irreplaceable(index: Index, needed: Needed | None) -> set[str]:
+    """Those of the `needed` images (None: any may be) that services cannot get from a registry."""
+    if needed is None:
+        return {one for one, image in index.images.items() if image.built or not image.is_from_registry(one)}
+    images = ((one, image) for one, image in index.images.items() if one in needed.images)
+    return {one for one, image in images if one in needed.by_id or not image.is_from_registry(one)}
 
 
 def freed(index: Index, image_ids: Sequence[str], keys: Sequence[str] = ()) -> int:
@@ -120,4 +152,4 @@ def freed(index: Index, image_ids: Sequence[str], keys: Sequence[str] = ()) -> i
 
 
 def _is_removable(image: ImageRecord) -> bool:
-    return (image.pulled or not image.tags) and not image.removed
+    return bool(image.pulled or image.built or not image.tags) and not image.removed

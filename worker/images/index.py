@@ -5,6 +5,7 @@ Every change makes a new Index and rewrites the file. Only what the file names i
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -14,6 +15,7 @@ from flota.base.stored import Unreadable, json_text, read_json
 from flota.worker.images.files import write_with_reserve
 
 _VERSION = 1
+_NO_BYTES = f"sha256:{hashlib.sha256().hexdigest()}"
 # The whole index is written at every change; the least recently used steps make way for more.
 MOST_STEPS = 5000
 
@@ -30,10 +32,15 @@ class LayerRecord:
     size: int
     # Boot id of this machine when it was unpacked, until the layer is synced to the disk; then empty.
     boot: str = ""
-    # Bytes of its plain tar, which recipes/DIRECTORY describes; 0 = the tar cannot be made again.
+    # Bytes of its plain tar, which recipes/DIRECTORY describes; 0 = an earlier release kept no recipe.
     tar_size: int = 0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
+
+    @property
+    def has_recipe(self) -> bool:
+        """Whether its tar can be made again."""
+        return bool(self.tar_size) or self.diff_id == _NO_BYTES
 
 
 @dataclass(frozen=True)
@@ -58,8 +65,18 @@ class ImageRecord:
     used: float = 0.0
     # A newer image has taken its last name.
     replaced: bool = False
+    # When it was last built here, in seconds since 1970; 0 = it was not, or was loaded since.
+    built: float = 0.0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
+
+    def is_from_registry(self, image_id: str) -> bool:
+        """Whether it was pulled or pushed. An image from another node has its id in place of a registry's digest."""
+        return self.pulled and any(not name.endswith(image_id) for name in self.digests)
+
+    def is_copy(self, image_id: str) -> bool:
+        """Whether it came from another node, where it was built or loaded."""
+        return self.pulled and not self.built and not self.is_from_registry(image_id)
 
 
 @dataclass(frozen=True)
@@ -102,6 +119,7 @@ class Index:
                     pulled=one.get("pulled", False),
                     used=one.get("used", 0.0),
                     replaced=one.get("replaced", False),
+                    built=one.get("built", 0.0),
                     rest=_unknown(one, ImageRecord),
                 )
                 for image_id, one in document["images"].items()
@@ -160,6 +178,7 @@ class Index:
             removed=False,
             replaced=False,
             pulled=image.pulled or known.pulled,
+            built=known.built if image.pulled else image.built,
             used=max(image.used, known.used),
         )
         return replace(self, images=images, layers={**self.layers, **layers})

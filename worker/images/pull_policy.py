@@ -1,24 +1,39 @@
-"""Which image a name means: this node's own copy, or the one that the registry has now."""
+"""Which image a name means: this node's own copy, or the one that the registry has now.
+
+A task whose image has no digest asks the registry, as in Swarm, and uses this node's copy only if that fails. A name
+that was given to an image by hand pins a service to that image, with a warning if its registry has another one.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Protocol, TypeVar
+from weakref import WeakValueDictionary
+
+import structlog
 
 from flota.rpc.errors import FlotaError, ResourceExhausted
 from flota.v1.image_references import ImageReference
-from flota.v1.local_pb2 import (
-    ResolveImageResponse,
-)
+from flota.v1.local_pb2 import ResolveImageResponse
 from flota.worker.images.catalogue import StoredImage, parse_name
-from flota.worker.images.errors import ImageNotFound, as_api_errors
+from flota.worker.images.errors import ImageNotFound, RateLimited, RegistryUnreachable, as_api_errors
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.nodes.serving import unregistered_tags
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.registry.client import Registries
-from flota.worker.images.resolving import resolve, resolved
+from flota.worker.images.registry.configuration import HUB
+from flota.worker.images.resolving import current_digest, current_id, resolve, resolved
 from flota.worker.images.saving import CONFIG
 from flota.worker.images.sources import REGISTRY_LIMIT, Sources
 
+_log = structlog.get_logger("images")
+# Seconds that a task waits for the registry that its image came from.
+_REFRESH_LIMIT = 10.0
+# An unreachable registry is not asked again for a second, and ten times as long as the attempt took; a minute at most.
+_SHORTEST_PAUSE, _PAUSE_FACTOR, _LONGEST_PAUSE = 1.0, 10, 60.0
+
+T = TypeVar("T")
 Credentials = Callable[[], Awaitable[str]]
 
 
@@ -27,43 +42,71 @@ async def no_credentials() -> str:
     return ""
 
 
+class Space(Protocol):
+    """The disk of the images; see ImageStore."""
+
+    async def make_room(self) -> None: ...
+
+    async def free_space(self) -> bool: ...
+
+
+@dataclass
+class _Refresh:
+    """The last refresh of a name. It serves the tasks that were waiting when it began, and no later ones."""
+
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    begun: int = 0
+    finished: int = 0
+    warning: str = ""
+
+
 class PullPolicy:
-    """`free_space` removes what can be removed from a full disk, and says whether there was anything."""
+    """See the module's docstring."""
 
     def __init__(
-        self,
-        index: IndexStore,
-        registries: Registries,
-        sources: Sources,
-        platform: MachinePlatform,
-        free_space: Callable[[], Awaitable[bool]],
+        self, index: IndexStore, registries: Registries, sources: Sources, platform: MachinePlatform, space: Space
     ) -> None:
         self._index = index
         self._registries = registries
         self._sources = sources
         self._platform = platform
-        self._free_space = free_space
+        self._space = space
+        self._refreshes: WeakValueDictionary[tuple[str, str], _Refresh] = WeakValueDictionary()
+        # Registries that could not be reached: until when they are not asked, and why.
+        self._unreachable: dict[str, tuple[float, str]] = {}
 
     async def provide(self, reference: str, credentials: Credentials) -> StoredImage:
-        """The image for a task: this node's, or if it has none, another node's or the registry's.
+        """This node's image, or if it has none, another node's or the registry's.
 
         `credentials` (Docker's X-Registry-Auth) is only called if a registry may be asked. Raises what `pull` does.
         """
         with suppress(ImageNotFound):
             found = self._index.catalogue.find(reference).image
-            if reference.startswith("sha256:") or self._platform.runs(found.config.os, found.config.architecture):
+            if reference.startswith("sha256:") or self._runs(found):
                 return found
             # The stored image is for another platform. If the registry has no better one, it may still run, emulated.
             with suppress(FlotaError):
                 return await self._sources.pull(reference, await credentials())
             return found
-        auth = await credentials()
+        return await self._fetch(reference, await credentials())
+
+    async def refresh(self, reference: str, credentials: Credentials) -> str:
+        """Replace this node's image of a tag, if it has one, by the registry's; a warning if that fails."""
         try:
-            return await self._sources.fetch(reference, auth)
-        except ResourceExhausted:
-            if not await self._free_space():
-                raise
-            return await self._sources.fetch(reference, auth)
+            name = self._index.catalogue.find(reference).name
+        except ImageNotFound:
+            return ""
+        if name is None or name.digest:
+            return ""
+        auth = "" if self._why_unreachable(name) else await credentials()
+        last = self._refreshes.setdefault((str(name), auth), _Refresh())
+        wanted = last.begun + 1
+        async with last.turn:
+            if last.finished < wanted:
+                last.begun += 1
+                last.warning = await self._refresh(name, auth)
+                last.finished = last.begun
+            return last.warning
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:
         """Pin a name for a service, so that all nodes run the same image: to the registry's digest, or to the id of an
@@ -77,18 +120,124 @@ class PullPolicy:
             mine = self._own(name)
             if mine and (there is None or there.several_platforms):
                 raise ImageNotFound(f"{reference} was built or loaded by hand: each node has its own")
-            if mine:
-                return resolved(mine, self._index.configuration(mine))
+            if mine and not self._is_copy(mine):
+                answer = resolved(mine, self._index.configuration(mine))
+                answer.warning = await self._what_it_hides(name, mine, auth)
+                return answer
             if there is not None and there.id and not there.several_platforms:
                 try:
-                    async with asyncio.timeout(REGISTRY_LIMIT):
-                        return await resolve(self._registries, name, auth)
-                except (FlotaError, TimeoutError):
-                    return ResolveImageResponse(digest=there.id, media_type=CONFIG, platforms=[there.platform])
+                    return await self._ask(name, REGISTRY_LIMIT, lambda: resolve(self._registries, name, auth))
+                except FlotaError as error:
+                    return ResolveImageResponse(
+                        digest=there.id, media_type=CONFIG, platforms=[there.platform], warning=_doubt(name, error)
+                    )
         with as_api_errors():
             return await resolve(self._registries, name, auth)
+
+    def may_take_tag(self, name: ImageReference, image: StoredImage) -> bool:
+        """Whether a copy from another node may get this tag: it runs here, and only an earlier copy has the tag."""
+        try:
+            return self._runs(image) and self._is_copy(self._index.catalogue.find(str(name)).image.id)
+        except ImageNotFound:
+            return True
+
+    async def _refresh(self, name: ImageReference, auth: str) -> str:
+        by_hand = self._own(name)
+        try:
+            limit = REGISTRY_LIMIT if by_hand else _REFRESH_LIMIT
+            digest = await self._ask(name, limit, lambda: current_digest(self._registries, name, auth))
+            if not self._is_current(name, digest):
+                await self._fetch(str(name), auth)
+        except FlotaError as error:
+            if by_hand:
+                await self._follow_nodes(name, by_hand, auth)
+                # Swarms without a registry load their images.
+                if isinstance(error, RegistryUnreachable) or not _doubt(name, error):
+                    return ""
+            _log.warning("using this node's copy of an image", image=name.familiar, reason=str(error))
+            return f"runs this node's copy of {name.familiar}: {error}"
+        return ""
+
+    async def _follow_nodes(self, name: ImageReference, image_id: str, auth: str) -> None:
+        """Replace a copy from another node if the name has been given to a new image there."""
+        if self._is_copy(image_id) and self._sources.nodes is not None:
+            there = await self._sources.nodes.find(str(name))
+            if there is not None and there.holders and there.id != image_id:
+                try:
+                    await self._fetch(str(name), auth)
+                except FlotaError as error:
+                    _log.warning("using this node's copy of an image", image=name.familiar, reason=str(error))
+
+    async def _what_it_hides(self, name: ImageReference, image_id: str, auth: str) -> str:
+        """A warning if the registry has another image of that name, or may have."""
+        try:
+            theirs = await self._ask(
+                name, REGISTRY_LIMIT, lambda: current_id(self._registries, name, auth, self._platform)
+            )
+        except FlotaError as error:
+            return _doubt(name, error)
+        if theirs == image_id:
+            return ""
+        return (
+            f"image {name.familiar} was built, loaded or tagged on this node, and registry {name.host} has another "
+            f"image of that name: the service runs this node's (for the registry's: flota image pull {name.familiar})"
+        )
+
+    async def _ask(self, name: ImageReference, limit: float, question: Callable[[], Awaitable[T]]) -> T:
+        """Ask a registry that this node can do without. Raises RegistryUnreachable, and what `question` raises."""
+        if why := self._why_unreachable(name):
+            raise RegistryUnreachable(why)
+        now = asyncio.get_running_loop().time
+        began = now()
+        try:
+            with as_api_errors(), suppress(TimeoutError):
+                async with asyncio.timeout(limit):
+                    return await question()
+            why = f"registry {name.host} did not answer within {limit:g} s"
+        except RegistryUnreachable as error:
+            why = str(error)
+        pause = min(_SHORTEST_PAUSE + _PAUSE_FACTOR * (now() - began), _LONGEST_PAUSE)
+        self._unreachable = {host: one for host, one in self._unreachable.items() if one[0] > now()}
+        self._unreachable[name.host] = now() + pause, why
+        raise RegistryUnreachable(why)
+
+    def _why_unreachable(self, name: ImageReference) -> str:
+        until, why = self._unreachable.get(name.host, (0.0, ""))
+        return why if until > asyncio.get_running_loop().time() else ""
+
+    async def _fetch(self, reference: str, auth: str) -> StoredImage:
+        await self._space.make_room()
+        try:
+            return await self._sources.fetch(reference, auth)
+        except ResourceExhausted:
+            if not await self._space.free_space():
+                raise
+            return await self._sources.fetch(reference, auth)
+
+    def _is_current(self, name: ImageReference, digest: str) -> bool:
+        """Whether this node's image of that name is the one with the registry's digest."""
+        images = self._index.catalogue.index.images.values()
+        return any(str(name) in one.tags and f"{name.name}@{digest}" in one.digests for one in images)
 
     def _own(self, name: ImageReference) -> str:
         """The id of this node's image of that name, if the name did not come from a registry; else empty."""
         images = self._index.catalogue.index.images
         return next((one for one, record in images.items() if str(name) in unregistered_tags(one, record)), "")
+
+    def _is_copy(self, image_id: str) -> bool:
+        record = self._index.catalogue.index.images.get(image_id)
+        return record is not None and record.is_copy(image_id)
+
+    def _runs(self, image: StoredImage) -> bool:
+        return self._platform.runs(image.config.os, image.config.architecture)
+
+
+def _doubt(name: ImageReference, error: FlotaError) -> str:
+    """A warning if, after this error, the registry may still have an image of that name."""
+    # Every short name is one of Docker Hub, which refuses those that it does not have.
+    if isinstance(error, ImageNotFound) or (name.host == HUB and not isinstance(error, RateLimited)):
+        return ""
+    return (
+        f"the service runs the image {name.familiar} that was built, loaded or tagged on a node; its registry may have "
+        f"another one ({error})"
+    )

@@ -7,9 +7,10 @@ from typing import Any
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.types_pb2 import Platform
-from flota.worker.images.archives import Manifest, digest_of
+from flota.worker.images.archives import Manifest, choose, descriptor_digest, digest_of
 from flota.worker.images.errors import BadImage
 from flota.worker.images.json_documents import from_json
+from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.saving import CONFIG
 
@@ -36,6 +37,26 @@ async def resolve(registries: Registries, name: ImageReference, auth: str) -> Re
             platforms = _platforms([_document(configuration, name)])
     kind = from_json(data).get("mediaType") or (_INDEX if manifest.is_index else _MANIFEST)
     return ResolveImageResponse(digest=manifest.digest, media_type=kind, size_bytes=len(data), platforms=platforms)
+
+
+async def current_digest(registries: Registries, name: ImageReference, auth: str) -> str:
+    """The digest that a tag has at the registry. Raises like `resolve`."""
+    async with registries.repository(name, auth) as repository:
+        return await repository.digest(name)
+
+
+async def current_id(registries: Registries, name: ImageReference, auth: str, platform: MachinePlatform) -> str:
+    """The id of the registry's image for `platform`; empty if the tag has only others. Raises like `resolve`."""
+    async with registries.repository(name, auth) as repository:
+        data = await repository.manifest(name)
+        manifest = Manifest(data, digest_of(data))
+        try:
+            if manifest.is_index:
+                chosen = descriptor_digest(choose(manifest.images(), platform, name.familiar))
+                manifest = Manifest(await repository.manifest(replace(name, tag="", digest=chosen)), chosen)
+            return manifest.config
+        except BadImage:
+            return ""
 
 
 def resolved(image_id: str, configuration: bytes) -> ResolveImageResponse:

@@ -61,7 +61,7 @@ class Images:
         """Raises FailedPrecondition if one cannot be written."""
         for image in images:
             for layer in image.layers:
-                if not layer.tar_size or not (self._recipes / layer.directory).exists():
+                if not layer.has_recipe or not (self._recipes / layer.directory).exists():
                     raise FailedPrecondition(
                         f"image {image.id} was unpacked by an older flota, which kept no way back to its archive: "
                         "pull or load it anew"

@@ -43,6 +43,7 @@ from flota.worker.images.progress import Report, ignore
 from flota.worker.images.pull import Puller
 from flota.worker.images.pull_policy import Credentials, PullPolicy, no_credentials
 from flota.worker.images.registry.client import Registries
+from flota.worker.images.registry.configuration import SwarmRegistries
 from flota.worker.images.registry.partial_blobs import KEPT, PartialBlobs
 from flota.worker.images.signatures import signatures
 from flota.worker.images.sources import Sources
@@ -79,14 +80,14 @@ class ImageStore:
         self._partial_blobs = PartialBlobs(self._directory / "partial", self._fetching)
         self._references = ImageReferences(self._directory, self._index, self._layers, self._partial_blobs)
         self._platform = MachinePlatform.here()
-        self._registries = Registries(insecure_registries, pull_limit, self._fetching)
+        self._registries = Registries(insecure_registries, pull_limit, self._fetching, self._index.manifest)
         self._rules = rules
         self._saving = saving.Images(self._layers.directory, self._layers.recipes)
         self._adding = Adding(self._index, self._layers, self._platform, self._threads)
         self._exporting = Exporting(self._index, self._layers, self._saving, self._registries, self._threads)
         self._puller = Puller(self._registries, self._layers, self._platform, self._partial_blobs, self._adding.pulled)
         self._sources = Sources(self._index, self._registries, self._puller, self._platform)
-        self._policy = PullPolicy(self._index, self._registries, self._sources, self._platform, self._free_space)
+        self._policy = PullPolicy(self._index, self._registries, self._sources, self._platform, self)
         self._collecting: asyncio.Task[None] | None = None
         self.shared = SharedImages(self._index, self._layers, self._saving)
 
@@ -139,6 +140,22 @@ class ImageStore:
         `credentials` (Docker's X-Registry-Auth) is only called if a registry may be asked. Raises what `pull` does.
         """
         return await self._policy.provide(reference, credentials)
+
+    async def refresh(self, reference: str, credentials: Credentials = no_credentials) -> str:
+        """Before `provide`: if this node has an image of that tag, get the registry's newer one. Returns a warning if
+        that fails and this node's image may not be the one that was meant."""
+        return await self._policy.refresh(reference, credentials)
+
+    async def keep(self, reference: str, image_id: str) -> None:
+        """Copy an image that no registry has from another node; `reference` is what a service calls it.
+
+        Raises ImageNotFound, NodesUnavailable, Unavailable, ResourceExhausted.
+        """
+        name = parse_name(reference)
+        await self.make_room()
+        image = await self._sources.fetch(f"{name.name}@{image_id}", "")
+        if not name.digest and self._policy.may_take_tag(name, image):
+            await self.tag(image.id, reference)
 
     async def pull(
         self, reference: str, auth: str = "", report: Report = ignore, platform: MachinePlatform | None = None
@@ -224,8 +241,13 @@ class ImageStore:
         """From now on `needs` says which images services need."""
         self._references.needs = needs
 
+    def use_registries(self, mirrors: Sequence[str], insecure: Collection[str]) -> None:
+        """Follow the swarm's settings: mirrors of Docker Hub, and insecure registries."""
+        self._registries.of_swarm = SwarmRegistries(tuple(mirrors), frozenset(insecure))
+
     def leave_cluster(self) -> None:
         """Called when this node leaves its cluster."""
+        self.use_registries((), ())
         self.nodes = None
         self.ask_for_needs(needs_unknown)
         self._index.changed = lambda: None
@@ -259,7 +281,8 @@ class ImageStore:
 
     async def store_built(self, configuration: bytes, names: Sequence[ImageReference]) -> Image:
         """Store an image whose layers an open BuildSteps has. Raises OSError."""
-        return await self._adding.store(FoundImage(configuration, ImageConfig.parse(configuration), (), tuple(names)))
+        image = FoundImage(configuration, ImageConfig.parse(configuration), (), tuple(names))
+        return await self._adding.store(image, built=True)
 
     def steps_usage(self) -> tuple[int, float]:
         """Bytes of the cached steps, whose layers images may share, and their last use in seconds since 1970."""
@@ -277,11 +300,12 @@ class ImageStore:
         """Have the policy for images remove these, too."""
         self._references.cache_mounts = cache_mounts
 
-    async def make_room(self) -> None:
-        """Collect now if the disk is past its high mark."""
-        await self._references.make_room(self._rules)
+    async def make_room(self, *, for_build: bool = False) -> None:
+        """Collect now if the disk is past its high mark; `for_build`: or lacks the space that earlier builds took."""
+        await self._references.make_room(self._rules, for_build=for_build)
 
-    async def _free_space(self) -> bool:
+    async def free_space(self) -> bool:
+        """Remove all that can be removed from a disk that turned out to be full; whether there was anything."""
         halves = await self._partial_blobs.collect(0)
         if not await self._references.collect(replace(self._rules, high=1, low=0), urgent=True) and not halves:
             return False

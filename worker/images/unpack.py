@@ -138,6 +138,7 @@ class _Layer:
 
     def unpack(self) -> int:
         """Raises BadLayer, OSError."""
+        archive = None
         try:
             archive = BoundedTar(fileobj=self._stream, encoding="utf-8", errors="surrogateescape")
             while (entry := archive.next()) is not None:
@@ -145,7 +146,10 @@ class _Layer:
                 archive.members.clear()  # type: ignore[attr-defined]
                 self._take(entry)
         except tarfile.TarError as error:
-            raise BadLayer(f"it is not a tar archive: {error}") from None
+            # Docker takes a layer of no bytes, and one that ends in the padding of its last file.
+            at = self._stream.tell()
+            if not (0 < archive.offset - at < _BLOCK if archive is not None else at == 0):
+                raise BadLayer(f"it is not a tar archive: {error}") from None
         if any(self._stream.last):
             raise BadLayer(f"the archive is damaged at byte {self._stream.tell() - len(self._stream.last)}")
         try:
@@ -362,7 +366,7 @@ class _Layer:
 
 def _clean(name: str) -> str:
     """The path of an entry, relative to the layer's root. Raises ValueError."""
-    parts = [part for part in name.split("/") if part not in ("", ".")]
+    parts = [part for part in os.path.normpath(name).split("/") if part not in ("", ".")]
     if ".." in parts:
         raise ValueError("it leads out of the layer")
     return "/".join(parts)

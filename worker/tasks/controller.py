@@ -31,6 +31,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import ConfigChange, ContainerHealth, HealthConfig, TaskState, TaskStatus
+from flota.worker.images.errors import RateLimited
 from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase, signal_number
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.dependencies import TaskDependencies
@@ -62,6 +63,8 @@ _GRACE = 10.0
 # then place another one elsewhere.
 _PAUSE = 1.0
 _TRIES = 10
+# The pause when a registry asks for a longer one.
+_LONGEST_PAUSE = 20.0
 # Seconds between looks at a predecessor that has not ended.
 _LOOK = 0.05
 # Faults with a message for users; those that a retry will not mend, with the exceptions that it may.
@@ -263,12 +266,14 @@ class Controller:
             stage = step.leads_to
             # Keep the status that the step reported itself: running, but not ready.
             if stage != self.status.state or not self.status.unready:
-                self._observe(stage, step.message)
+                warning = self.prepared.image_warning if self.prepared is not None and stage == RUNNING else ""
+                self._observe(stage, step.message, warning)
 
     async def _attempt(self, step: Step) -> Outcome | None:
         """Do the work of a step, with retries; an outcome if it ended the task."""
         failed = partial(Outcome, step.failure, _state_name(step.failure))
         for tries in count(1):
+            pause = _PAUSE
             try:
                 return await self._perform(step.work)
             except Unhealthy as error:
@@ -279,10 +284,12 @@ class Controller:
                 if is_permanent or tries == _TRIES or self._parts.again:
                     return failed(str(error))
                 self._observe(self.status.state, f"{_state_name(self.status.state)}: trying again", str(error))
+                if isinstance(error, RateLimited):
+                    pause = max(pause, min(error.wait, _LONGEST_PAUSE))
             except Exception as error:  # noqa: BLE001 - a defect must not affect other tasks
                 _log.exception("a task failed with an internal error", task=self.id, step=step.work.name.lower())
                 return failed(f"a defect of flota: {type(error).__name__}: {error}")
-            await asyncio.sleep(_PAUSE)
+            await asyncio.sleep(pause)
         raise AssertionError("counting ended")
 
     async def _perform(self, work: Work) -> Outcome | None:

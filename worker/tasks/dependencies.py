@@ -47,6 +47,10 @@ class Images(Protocol):
         """
         ...
 
+    async def refresh(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> str:
+        """Replace this node's image of a tag by the registry's newer one; a warning if that fails."""
+        ...
+
     def here(self, reference: str) -> str:
         """The id of an image on this node. Raises ImageNotFound."""
         ...

@@ -7,7 +7,7 @@ from flota.v1.types_pb2 import Mount
 from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.order import Order, order_of
 from flota.worker.runtime.container import BadContainer, Container, PlacedFile
-from flota.worker.tasks.dependencies import TaskDependencies
+from flota.worker.tasks.dependencies import Image, TaskDependencies
 from flota.worker.tasks.health import Check, merged
 from flota.worker.tasks.log_driver import log_of
 from flota.worker.tasks.template import expanded, render_payload
@@ -30,16 +30,20 @@ async def prepare(task: Task, parts: TaskDependencies) -> PreparedTask:
     async def no_credentials() -> str:
         return ""
 
-    image = await parts.images.provide(container.image, credentials)
+    warnings = []
+
+    async def provide(reference: str) -> Image:
+        login = credentials if same_registry(reference, container.image) else no_credentials
+        # A container that starts again keeps its image.
+        if not parts.again and "@" not in reference:
+            warnings.append(await parts.images.refresh(reference, login))
+        return await parts.images.provide(reference, login)
+
+    image = await provide(container.image)
     parts.images.hold(task.id, image.id)
-    mounted = {
-        mount.source: await parts.images.provide(
-            mount.source, credentials if same_registry(mount.source, container.image) else no_credentials
-        )
-        for mount in container.mounts
-        if mount.type == Mount.TYPE_IMAGE
-    }
+    mounted = {one.source: await provide(one.source) for one in container.mounts if one.type == Mount.TYPE_IMAGE}
     prepared = decide(task, image.id, image.config)
+    prepared.image_warning = "; ".join(filter(None, warnings))
     prepared.mounted_image_ids.extend(one.id for one in mounted.values())
     parts.images.hold(task.id, image.id, *prepared.mounted_image_ids)
     files = _files(wanted, parts)

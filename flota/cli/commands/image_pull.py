@@ -82,6 +82,10 @@ async def pull(session: Session, image: str, quiet: bool, all_tags: bool, platfo
                 shape = {"ID": message.image.id, "References": list(message.image.references)}
                 print_object(shape | {"Size": message.image.size_bytes}, form)
             else:
+                if message.newer and not quiet:
+                    click.echo(f"Status: Downloaded newer image for {image}")
+                elif not quiet:
+                    click.echo(f"Status: Image is up to date for {image}")
                 click.echo(image)
     finally:
         progress.clear()

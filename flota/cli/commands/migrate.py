@@ -9,10 +9,12 @@ import click
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client.retry import retry_on_conflict
 from flota.client.session import failure_of
 
 if TYPE_CHECKING:
     from flota.gateway.migration import Plan, Step
+    from flota.v1.specs_pb2 import ClusterSpec
 
 # SwarmKit's limit.
 _TOO_LARGE = 500 << 10
@@ -37,7 +39,7 @@ _TOO_LARGE = 500 << 10
 @click.option("--apply", is_flag=True, help="Create what the plan shows. Without it nothing is changed.")
 @talks
 async def migrate(session: Session, source: str, secret: tuple[str, ...], apply: bool) -> None:
-    """Copy networks, configs, secrets and services from a Docker swarm.
+    """Copy networks, configs, secrets, services and registry settings from a Docker swarm.
 
     Shows the plan for each object. The Docker swarm is not changed, and names that exist here already are skipped.
     Objects that cannot be copied are listed with the reason; --apply then creates nothing.
@@ -73,13 +75,17 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
 
 async def _names(session: Session) -> dict[str, set[str]]:
     """Names that exist in this swarm."""
+    from flota.gateway.migration import INSECURE, MIRROR
     from flota.v1 import control_pb2 as control
 
+    swarm = (await session.control.GetCluster(control.GetClusterRequest())).cluster.spec
     networks = (await session.control.ListNetworks(control.ListNetworksRequest())).networks
     configs = (await session.control.ListConfigs(control.ListConfigsRequest())).configs
     secrets = (await session.control.ListSecrets(control.ListSecretsRequest())).secrets
     services = (await session.control.ListServices(control.ListServicesRequest())).services
     return {
+        MIRROR: {each.rstrip("/") for each in swarm.registry_mirrors},
+        INSECURE: set(swarm.insecure_registries),
         "network": {each.spec.annotations.name for each in networks},
         "config": {each.spec.annotations.name for each in configs},
         "secret": {each.spec.annotations.name for each in secrets},
@@ -131,6 +137,8 @@ async def _create(session: Session, step: Step) -> None:
     from flota.v1 import specs_pb2 as specs
 
     match step.spec:
+        case specs.ClusterSpec():
+            await _add_to_swarm(session, step.spec)
         case specs.NetworkSpec():
             await session.control.CreateNetwork(control.CreateNetworkRequest(spec=step.spec))
         case specs.ConfigSpec():
@@ -139,3 +147,14 @@ async def _create(session: Session, step: Step) -> None:
             await session.control.CreateSecret(control.CreateSecretRequest(spec=step.spec))
         case specs.ServiceSpec():
             await session.control.CreateService(control.CreateServiceRequest(spec=step.spec))
+
+
+async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:
+    from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
+
+    async def once() -> None:
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        cluster.spec.MergeFrom(more)
+        await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
+
+    await retry_on_conflict(once)

@@ -41,6 +41,19 @@ if TYPE_CHECKING:
     help="Registry that images of services may come from; can be repeated, replaces the current ones ('' = any).",
 )
 @click.option(
+    "--registry-mirror",
+    multiple=True,
+    metavar="URL",
+    help="Mirror of Docker Hub for all nodes; can be repeated, replaces the current ones ('' = none).",
+)
+@click.option(
+    "--insecure-registry",
+    multiple=True,
+    metavar="HOST[:PORT]|CIDR",
+    help="Registry that all nodes may reach over plain HTTP or with any certificate; can be repeated, replaces the "
+    "current ones ('' = none).",
+)
+@click.option(
     "--require-signature",
     multiple=True,
     metavar="HOST[/PATH]=KEYFILE",
@@ -65,6 +78,10 @@ async def update(session: Session, /, **flags: Any) -> None:
             cluster.spec.dashboard.port = flags["dashboard"]
         if flags["allow_registry"]:
             cluster.spec.allowed_registries[:] = [each for each in flags["allow_registry"] if each]
+        if flags["registry_mirror"]:
+            cluster.spec.registry_mirrors[:] = filter(None, flags["registry_mirror"])
+        if flags["insecure_registry"]:
+            cluster.spec.insecure_registries[:] = filter(None, flags["insecure_registry"])
         if flags["require_signature"]:
             del cluster.spec.required_signatures[:]
             cluster.spec.required_signatures.extend(signatures)

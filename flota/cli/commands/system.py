@@ -214,5 +214,7 @@ def _swarm_lines(lines: Any, swarm: dict[str, Any]) -> None:
         signed = sorted({one["Registry"] for one in spec.get("RequiredSignatures", [])})
         lines.field("Signatures Required", " ".join(signed) or "none", 2)
         lines.field("Allowed Registries", " ".join(spec.get("AllowedRegistries", [])) or "all", 2)
+        lines.some("Registry Mirrors", " ".join(spec.get("RegistryMirrors", [])), 2)
+        lines.some("Insecure Registries", " ".join(spec.get("InsecureRegistries", [])), 2)
     lines.some("Node Address", swarm["NodeAddr"], 2)
     lines.listed("Manager Addresses", sorted(each["Addr"] for each in swarm["RemoteManagers"]), 2)

@@ -85,7 +85,8 @@ async def create(call: Call) -> web.StreamResponse:
             while told is not None:
                 if told.HasField("image"):
                     name = shapes.familiar(reference)
-                    await out.line({"status": f"Status: Image is up to date for {name}"})
+                    status = "Downloaded newer image" if told.newer else "Image is up to date"
+                    await out.line({"status": f"Status: {status} for {name}"})
                 elif told.line:
                     await out.line(shapes.progress(told.line, told.current_bytes, told.total_bytes))
                 told = await anext(messages, None)
@@ -259,6 +260,7 @@ async def distribution(call: Call) -> web.StreamResponse:
     """Digest and platforms of an image in its registry."""
     request = ResolveImageRequest(reference=call.name("name"), registry_auth=call.registry_auth())
     found = await call.backend.agent.ResolveImage(request)
+    call.backend.image_warnings.note(found.digest, found.warning)
     return answer(
         {
             "Descriptor": {"mediaType": found.media_type, "digest": found.digest, "size": found.size_bytes},

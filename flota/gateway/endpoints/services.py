@@ -70,6 +70,7 @@ async def create(call: Call) -> web.StreamResponse:
     warnings = [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
     made = await call.backend.control.CreateService(CreateServiceRequest(spec=spec))
+    warnings += call.backend.image_warnings.take(spec.task.container.image)
     return answer({"ID": made.service.id, "Warnings": [*warnings, *made.warnings] or None}, 201)
 
 
@@ -91,6 +92,7 @@ async def update(call: Call) -> web.StreamResponse:
             warnings = await _follow_labels(call, request.spec, stored.service.spec)
         request.spec.task.container.registry_auth = call.registry_auth()
     done = await call.backend.control.UpdateService(request)
+    warnings += call.backend.image_warnings.take(request.spec.task.container.image)
     return answer({"Warnings": [*warnings, *done.warnings] or None})
 
 

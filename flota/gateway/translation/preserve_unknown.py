@@ -34,6 +34,10 @@ def keep_swarm_unknown_to_docker(asked: ClusterSpec, given: Fields, stored: Clus
         asked.dashboard.CopyFrom(stored.dashboard)
     if not given.has("AllowedRegistries"):
         asked.allowed_registries[:] = stored.allowed_registries
+    if not given.has("RegistryMirrors"):
+        asked.registry_mirrors[:] = stored.registry_mirrors
+    if not given.has("InsecureRegistries"):
+        asked.insecure_registries[:] = stored.insecure_registries
     if not given.has("RequiredSignatures"):
         del asked.required_signatures[:]
         asked.required_signatures.extend(stored.required_signatures)

@@ -189,6 +189,8 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
     if port := given.number("DashboardPort", UINT32):
         spec.dashboard.port = port
     spec.allowed_registries.extend(given.texts("AllowedRegistries"))
+    spec.registry_mirrors.extend(given.texts("RegistryMirrors"))
+    spec.insecure_registries.extend(given.texts("InsecureRegistries"))
     for each in given.parts("RequiredSignatures"):
         spec.required_signatures.add(registry=each.text("Registry"), public_key=_data(each, "PublicKey"))
     spec.strategy = given.choice("Strategy", types.PlacementStrategy)

@@ -367,6 +367,8 @@ def cluster(cluster: objects.Cluster) -> Json:
             EncryptNetworks=spec.encryption.encrypt_networks or None,
             DashboardPort=spec.dashboard.port or None,
             AllowedRegistries=list(spec.allowed_registries) or None,
+            RegistryMirrors=list(spec.registry_mirrors) or None,
+            InsecureRegistries=list(spec.insecure_registries) or None,
             RequiredSignatures=[
                 {"Registry": one.registry, "PublicKey": base64.b64encode(one.public_key).decode()}
                 for one in spec.required_signatures

@@ -6,7 +6,7 @@ from ipaddress import ip_interface
 
 from flota.specs import constraints
 from flota.specs.errors import SpecError, check_each, within
-from flota.specs.rules.images import check_registry
+from flota.specs.rules.images import check_insecure_registry, check_mirror, check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
 from flota.specs.rules.routes import HOST, MOST_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
@@ -52,11 +52,14 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     if spec.dashboard.port > MOST_PORTS:
         port = str(spec.dashboard.port)
         raise SpecError.of("dashboard.port", "dashboard port", port, f"allowed is 1 to {MOST_PORTS}")
-    if (count := len(spec.allowed_registries)) > MOST_REGISTRIES:
-        raise SpecError.of(
-            "allowed_registries", "number of registries", count, f"at most {MOST_REGISTRIES} are allowed"
-        )
-    check_each("allowed_registries", spec.allowed_registries, check_registry)
+    for field, registries, check in (
+        ("allowed_registries", spec.allowed_registries, check_registry),
+        ("registry_mirrors", spec.registry_mirrors, check_mirror),
+        ("insecure_registries", spec.insecure_registries, check_insecure_registry),
+    ):
+        if len(registries) > MOST_REGISTRIES:
+            raise SpecError.of(field, "number of registries", len(registries), f"at most {MOST_REGISTRIES} are allowed")
+        check_each(field, registries, check)
     if (count := len(spec.required_signatures)) > MOST_REGISTRIES:
         raise SpecError.of("required_signatures", "number of keys", count, f"at most {MOST_REGISTRIES} are allowed")
     for one in spec.required_signatures:

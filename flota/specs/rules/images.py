@@ -2,10 +2,15 @@
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import ip_network
+from urllib.parse import urlsplit
 
 from flota.specs.errors import SpecError
 from flota.v1.image_references import ImageReference
 
+_HOST = r"(?:[A-Za-z0-9](?:[A-Za-z0-9._-]{0,252})|\[[0-9A-Fa-f:]{2,39}\])(?::[0-9]{1,5})?"
+_MIRROR = re.compile(rf"https?://{_HOST}(?:/[A-Za-z0-9._~/-]{{0,255}})?")
 _BARE_ID = re.compile(r"[a-f0-9]{64}")
 
 
@@ -28,6 +33,30 @@ def check_registry(text: str) -> None:
     except ValueError:
         allowed = "HOST[:PORT][/PATH] is needed, such as registry.example.com:5000/team or docker.io/library"
         raise SpecError.of("", "registry", text, allowed) from None
+
+
+def check_mirror(text: str) -> None:
+    """Raises SpecError unless this is the URL of a mirror."""
+    if "@" in text:
+        # The value contains a password.
+        raise SpecError("", "a registry mirror's URL has credentials: each node has them in /etc/containers/auth.json")
+    if not _MIRROR.fullmatch(text) or not _is_url(text):
+        raise SpecError.of("", "registry mirror", text, "http[s]://HOST[:PORT][/PATH] is needed")
+
+
+def check_insecure_registry(text: str) -> None:
+    """Raises SpecError unless this is HOST[:PORT] or a range of addresses."""
+    with suppress(ValueError):
+        if ip_network(text, strict=False) if "/" in text else re.fullmatch(_HOST, text):
+            return
+    raise SpecError.of("", "insecure registry", text, "HOST[:PORT] or a range such as 10.0.0.0/8 is needed")
+
+
+def _is_url(text: str) -> bool:
+    try:
+        return urlsplit(text).port != 0
+    except ValueError:
+        return False
 
 
 def comes_from(image: str, registries: Iterable[str]) -> bool:

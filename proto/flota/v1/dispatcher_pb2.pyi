@@ -73,6 +73,8 @@ class SessionMessage(_message.Message):
     TAKES_REPORTS_FIELD_NUMBER: _builtins.int
     FLOATING_ADDRESSES_FIELD_NUMBER: _builtins.int
     SUCCEEDS_TO_FLOATING_ADDRESSES_FIELD_NUMBER: _builtins.int
+    REGISTRY_MIRRORS_FIELD_NUMBER: _builtins.int
+    INSECURE_REGISTRIES_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
@@ -92,6 +94,14 @@ class SessionMessage(_message.Message):
     def floating_addresses(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.FloatingAddress]:
         """Those that the worker may hold, once RenewAddresses says so too."""
 
+    @_builtins.property
+    def registry_mirrors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in ClusterSpec."""
+
+    @_builtins.property
+    def insecure_registries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in ClusterSpec."""
+
     def __init__(
         self,
         *,
@@ -102,10 +112,12 @@ class SessionMessage(_message.Message):
         takes_reports: _builtins.bool = ...,
         floating_addresses: _abc.Iterable[_objects_pb2.FloatingAddress] | None = ...,
         succeeds_to_floating_addresses: _builtins.bool = ...,
+        registry_mirrors: _abc.Iterable[_builtins.str] | None = ...,
+        insecure_registries: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["floating_addresses", b"floating_addresses", "managers", b"managers", "node", b"node", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "managers", b"managers", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

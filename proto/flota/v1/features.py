@@ -10,7 +10,8 @@
 |   | further subnets of networks that are full |
 | 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm;
 |   | stacks, their revisions and runs; routers of labels, single sign-on and further options of routes; trusted
-|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
+|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss`;
+|   | registry mirrors and insecure registries of the swarm |
 """
 
 LEVEL = 4

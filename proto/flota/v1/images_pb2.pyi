@@ -41,8 +41,11 @@ class HeldImage(_message.Message):
     PLATFORM_FIELD_NUMBER: _builtins.int
     CREATED_AT_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
+    COPIED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """sha256:… of its configuration."""
+    copied: _builtins.bool
+    """It came from another node, which may have given its tags to another image since."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Names with tags, in full, that no registry gave it."""
@@ -63,10 +66,11 @@ class HeldImage(_message.Message):
         platform: _types_pb2.Platform | None = ...,
         created_at: _timestamp_pb2.Timestamp | None = ...,
         digests: _abc.Iterable[_builtins.str] | None = ...,
+        copied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "digests", b"digests", "id", b"id", "platform", b"platform", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "platform", b"platform", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

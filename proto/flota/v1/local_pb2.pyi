@@ -1114,10 +1114,13 @@ class PullImageMessage(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     CURRENT_BYTES_FIELD_NUMBER: _builtins.int
     TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    NEWER_FIELD_NUMBER: _builtins.int
     line: _builtins.str
     current_bytes: _builtins.int
     """Bytes that have come, and how many there will be; together with a line that says the same."""
     total_bytes: _builtins.int
+    newer: _builtins.bool
+    """With the image: before the pull the name meant another image, or none."""
     @_builtins.property
     def image(self) -> Global___Image: ...
     def __init__(
@@ -1127,14 +1130,54 @@ class PullImageMessage(_message.Message):
         image: Global___Image | None = ...,
         current_bytes: _builtins.int = ...,
         total_bytes: _builtins.int = ...,
+        newer: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["image", b"image"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["current_bytes", b"current_bytes", "image", b"image", "line", b"line", "total_bytes", b"total_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["current_bytes", b"current_bytes", "image", b"image", "line", b"line", "newer", b"newer", "total_bytes", b"total_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PullImageMessage: _TypeAlias = PullImageMessage  # noqa: Y015
+
+@_typing.final
+class KeepImageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    IMAGE_ID_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    """As a service calls it: name:tag, or name@ID."""
+    image_id: _builtins.str
+    """sha256:… of its configuration."""
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str = ...,
+        image_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepImageRequest: _TypeAlias = KeepImageRequest  # noqa: Y015
+
+@_typing.final
+class KeepImageResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepImageResponse: _TypeAlias = KeepImageResponse  # noqa: Y015
 
 @_typing.final
 class ListImagesRequest(_message.Message):
@@ -2123,11 +2166,14 @@ class ResolveImageResponse(_message.Message):
     MEDIA_TYPE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     PLATFORMS_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     digest: _builtins.str
     """sha256:… of what the name stands for at the registry: a manifest, or an index of several."""
     media_type: _builtins.str
     """Its kind and its bytes."""
     size_bytes: _builtins.int
+    warning: _builtins.str
+    """For the user: the name stands for an image of a node, though its registry has another one, or may have."""
     @_builtins.property
     def platforms(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Platform]:
         """What the image exists for."""
@@ -2139,10 +2185,11 @@ class ResolveImageResponse(_message.Message):
         media_type: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
         platforms: _abc.Iterable[_types_pb2.Platform] | None = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "media_type", b"media_type", "platforms", b"platforms", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "media_type", b"media_type", "platforms", b"platforms", "size_bytes", b"size_bytes", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

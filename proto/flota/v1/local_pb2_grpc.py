@@ -408,6 +408,11 @@ class AgentStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.PruneImagesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.PruneImagesResponse.FromString,
                 _registered_method=True)
+        self.KeepImage = channel.unary_unary(
+                '/flota.v1.Agent/KeepImage',
+                request_serializer=flota_dot_v1_dot_local__pb2.KeepImageRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.KeepImageResponse.FromString,
+                _registered_method=True)
         self.GetDiskUsage = channel.unary_unary(
                 '/flota.v1.Agent/GetDiskUsage',
                 request_serializer=flota_dot_v1_dot_local__pb2.GetDiskUsageRequest.SerializeToString,
@@ -569,6 +574,13 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def KeepImage(self, request, context):
+        """Copy an image that no registry has from another node, so that it outlives that node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetDiskUsage(self, request, context):
         """What takes the space on this node's disk. Counts all files, which takes its time.
         """
@@ -715,6 +727,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.PruneImages,
                     request_deserializer=flota_dot_v1_dot_local__pb2.PruneImagesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.PruneImagesResponse.SerializeToString,
+            ),
+            'KeepImage': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepImage,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.KeepImageRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.KeepImageResponse.SerializeToString,
             ),
             'GetDiskUsage': grpc.unary_unary_rpc_method_handler(
                     servicer.GetDiskUsage,
@@ -1222,6 +1239,33 @@ class Agent:
             '/flota.v1.Agent/PruneImages',
             flota_dot_v1_dot_local__pb2.PruneImagesRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.PruneImagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepImage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Agent/KeepImage',
+            flota_dot_v1_dot_local__pb2.KeepImageRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.KeepImageResponse.FromString,
             options,
             channel_credentials,
             insecure,

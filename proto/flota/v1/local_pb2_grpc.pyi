@@ -131,6 +131,8 @@ class AgentStub:
     SaveImage: _grpc.UnaryStreamMultiCallable[_local_pb2.SaveImageRequest, _local_pb2.SaveImageMessage]
     PushImage: _grpc.UnaryStreamMultiCallable[_local_pb2.PushImageRequest, _local_pb2.PushImageMessage]
     PruneImages: _grpc.UnaryUnaryMultiCallable[_local_pb2.PruneImagesRequest, _local_pb2.PruneImagesResponse]
+    KeepImage: _grpc.UnaryUnaryMultiCallable[_local_pb2.KeepImageRequest, _local_pb2.KeepImageResponse]
+    """Copy an image that no registry has from another node, so that it outlives that node."""
     GetDiskUsage: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetDiskUsageRequest, _local_pb2.GetDiskUsageResponse]
     """What takes the space on this node's disk. Counts all files, which takes its time."""
     CheckRegistryAuth: _grpc.UnaryUnaryMultiCallable[_local_pb2.CheckRegistryAuthRequest, _local_pb2.CheckRegistryAuthResponse]
@@ -179,6 +181,8 @@ class AgentAsyncStub(AgentStub):
     SaveImage: _aio.UnaryStreamMultiCallable[_local_pb2.SaveImageRequest, _local_pb2.SaveImageMessage]  # type: ignore[assignment]
     PushImage: _aio.UnaryStreamMultiCallable[_local_pb2.PushImageRequest, _local_pb2.PushImageMessage]  # type: ignore[assignment]
     PruneImages: _aio.UnaryUnaryMultiCallable[_local_pb2.PruneImagesRequest, _local_pb2.PruneImagesResponse]  # type: ignore[assignment]
+    KeepImage: _aio.UnaryUnaryMultiCallable[_local_pb2.KeepImageRequest, _local_pb2.KeepImageResponse]  # type: ignore[assignment]
+    """Copy an image that no registry has from another node, so that it outlives that node."""
     GetDiskUsage: _aio.UnaryUnaryMultiCallable[_local_pb2.GetDiskUsageRequest, _local_pb2.GetDiskUsageResponse]  # type: ignore[assignment]
     """What takes the space on this node's disk. Counts all files, which takes its time."""
     CheckRegistryAuth: _aio.UnaryUnaryMultiCallable[_local_pb2.CheckRegistryAuthRequest, _local_pb2.CheckRegistryAuthResponse]  # type: ignore[assignment]
@@ -326,6 +330,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.PruneImagesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.PruneImagesResponse, _abc.Awaitable[_local_pb2.PruneImagesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def KeepImage(
+        self,
+        request: _local_pb2.KeepImageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.KeepImageResponse, _abc.Awaitable[_local_pb2.KeepImageResponse]]:
+        """Copy an image that no registry has from another node, so that it outlives that node."""
 
     @_abc_1.abstractmethod
     def GetDiskUsage(

@@ -362,10 +362,13 @@ class PreparedTask(_message.Message):
     HEALTHCHECK_FIELD_NUMBER: _builtins.int
     PORTS_FIELD_NUMBER: _builtins.int
     MOUNTED_IMAGE_IDS_FIELD_NUMBER: _builtins.int
+    IMAGE_WARNING_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
     """sha256:… of the image's configuration."""
     stop_signal: _builtins.str
     """The spec's or the image's; empty = SIGTERM."""
+    image_warning: _builtins.str
+    """Why it runs the node's own copy of an image, which may not be the registry's; empty = it does not."""
     @_builtins.property
     def healthcheck(self) -> _types_pb2.HealthConfig:
         """The spec's, completed from the image's. No test = none."""
@@ -386,10 +389,11 @@ class PreparedTask(_message.Message):
         healthcheck: _types_pb2.HealthConfig | None = ...,
         ports: _abc.Iterable[_types_pb2.PortConfig] | None = ...,
         mounted_image_ids: _abc.Iterable[_builtins.str] | None = ...,
+        image_warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "image_id", b"image_id", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["healthcheck", b"healthcheck", "image_id", b"image_id", "image_warning", b"image_warning", "mounted_image_ids", b"mounted_image_ids", "ports", b"ports", "stop_signal", b"stop_signal"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

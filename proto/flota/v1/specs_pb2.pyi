@@ -839,6 +839,8 @@ class ClusterSpec(_message.Message):
     DASHBOARD_FIELD_NUMBER: _builtins.int
     ACME_FIELD_NUMBER: _builtins.int
     ALLOWED_REGISTRIES_FIELD_NUMBER: _builtins.int
+    REGISTRY_MIRRORS_FIELD_NUMBER: _builtins.int
+    INSECURE_REGISTRIES_FIELD_NUMBER: _builtins.int
     FLOATING_ADDRESSES_FIELD_NUMBER: _builtins.int
     INTERNAL_DOMAINS_FIELD_NUMBER: _builtins.int
     FRONT_DOOR_CONSTRAINTS_FIELD_NUMBER: _builtins.int
@@ -877,6 +879,14 @@ class ClusterSpec(_message.Message):
         """HOST[:PORT][/PATH] that images of services may come from, when a service is made or gets another image; empty = all."""
 
     @_builtins.property
+    def registry_mirrors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Mirrors of Docker Hub for all nodes: http[s]://HOST[:PORT][/PATH]."""
+
+    @_builtins.property
+    def insecure_registries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """HOST[:PORT] or ranges of addresses that all nodes may reach over plain HTTP, or with any certificate."""
+
+    @_builtins.property
     def floating_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With prefix length, as 10.0.0.9/24: each is held by one node at a time, of those in its subnet."""
 
@@ -913,6 +923,8 @@ class ClusterSpec(_message.Message):
         dashboard: Global___DashboardConfig | None = ...,
         acme: Global___AcmeConfig | None = ...,
         allowed_registries: _abc.Iterable[_builtins.str] | None = ...,
+        registry_mirrors: _abc.Iterable[_builtins.str] | None = ...,
+        insecure_registries: _abc.Iterable[_builtins.str] | None = ...,
         floating_addresses: _abc.Iterable[_builtins.str] | None = ...,
         internal_domains: _abc.Iterable[_builtins.str] | None = ...,
         front_door_constraints: _abc.Iterable[_builtins.str] | None = ...,
@@ -923,7 +935,7 @@ class ClusterSpec(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

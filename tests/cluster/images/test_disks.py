@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab
+from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(600)
 COMPOSE = "services: {web: {image: app, build: ., command: sleep 999, deploy: {replicas: 0}}}"
@@ -34,6 +35,7 @@ def test_a_prune_on_all_nodes_keeps_what_rollbacks_need(make_lab: Callable[..., 
         built.append(node.flota("image", "build", "-q", "-t", "app", str(tmp_path)).strip())
     m1.flota("service", "create", "-d", "--name", "one", "--replicas", "0", f"app@{built[0]}")
     m1.flota("service", "update", "-d", "--image", "busybox", "one")
+    wait_until(lambda: {f"{m2.name} {deployed}", f"{m2.name} {built[0]}"} <= images(), "second copies", step=0.5)
     before = images()
     said = m1.flota("image", "prune", "--all-nodes", "--all", "--force")
     assert before - images() == {f"m1 {built[1]}", f"m1 {built[2]}", f"{m2.name} {built[3]}"}

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,12 @@ from flota.worker.images import gc_policy
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry
 from tests.unit.images.making import MadeImage, docker_save, parts, tar
+
+
+@pytest.fixture(autouse=True)
+def empty_disk(small_disk: Path) -> None:
+    for left in small_disk.iterdir():
+        shutil.rmtree(left)
 
 
 def image(size: int) -> MadeImage:

@@ -173,10 +173,10 @@ async def test_a_registry_that_falls_silent_is_given_up(tmp_path: Path) -> None:
 
     server = await asyncio.start_server(swallow, "127.0.0.1", 0)
     address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    store = ImageStore(tmp_path / "images", pull_limit=0.5)
+    store = ImageStore(tmp_path / "images", pull_limit=0.2)
     await store.start()
     try:
-        with pytest.raises(RegistryUnavailable, match=rf"registry {address} sends nothing \(for 0.5 s\)"):
+        with pytest.raises(RegistryUnavailable, match=rf"registry {address} sends nothing \(for 1 s\)"):
             await store.pull(f"{address}/web:1")
     finally:
         await store.stop()

@@ -183,7 +183,7 @@ async def test_who_asks_for_credentials_elsewhere_gets_none(store: ImageStore, g
     refused = pytest.raises(PullRefused, match=r"status 401 \(unauthorized\)")
     with proxy(guarded.address) as between, serving(Bucket) as between.elsewhere, refused:
         await store.pull(f"{between.address}/resumed:1", registry_auth())
-    assert asked == [(f"/v2/resumed/blobs/{sha256(IMAGE.configuration)}", None)]
+    assert asked == [(f"/v2/resumed/blobs/{sha256(IMAGE.configuration)}", None), ("/token", None)]
 
 
 async def test_a_token_that_runs_out_in_the_middle(store: ImageStore, tmp_path: Path) -> None:

@@ -54,7 +54,8 @@ def test_pull_shows_how_it_goes(
 ) -> None:
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     done = flota("image", "pull", "shop/web:1.1")
-    assert (done.status, done.out) == (0, "Pulling from shop/web\nshop/web:1.1\n")
+    assert done.status == 0
+    assert done.lines == ["Pulling from shop/web", "Status: Image is up to date for shop/web:1.1", "shop/web:1.1"]
     assert daemon.agent.pulled is not None
     assert (daemon.agent.pulled.reference, daemon.agent.pulled.registry_auth) == ("shop/web:1.1", "")
     credentials = {"auths": {"localhost:5000": {"auth": base64.b64encode(b"me:secret").decode()}}}

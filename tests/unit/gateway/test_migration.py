@@ -4,7 +4,7 @@ import base64
 from typing import Any
 
 from flota.gateway.migration import KINDS, DockerSwarm, Plan, plan
-from flota.v1.specs_pb2 import ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
+from flota.v1.specs_pb2 import ClusterSpec, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 
 NETWORK: dict[str, Any] = {
     "Id": "n1", "Name": "back", "Scope": "swarm", "Driver": "overlay", "Attachable": True, "Ingress": False,
@@ -115,3 +115,20 @@ def test_a_network_in_the_lan_has_what_this_nodes_configuration_says() -> None:
     assert (step.spec.driver.name, dict(step.spec.driver.options)) == ("macvlan", {"parent": "eth0.20"})
     assert [(one.subnet, one.range) for one in step.spec.ipam] == [("192.168.1.0/24", "192.168.1.64/28")]
     assert "addresses are given twice" in step.notes[0]
+
+
+def test_mirrors_and_insecure_registries_become_the_swarms() -> None:
+    config = {
+        "Mirrors": ["https://mirror.test/", "http://known.test:5000/", "https://me:secret@old.test/"],
+        "InsecureRegistryCIDRs": ["::1/128", "127.0.0.0/8", "10.0.0.0/8"],
+        "IndexConfigs": {"docker.io": {"Secure": True}, "plain.test:5000": {"Secure": False}},
+    }
+    made = plan(DockerSwarm(info={"RegistryConfig": config}), {"registry mirror": {"http://known.test:5000"}}, {})
+    assert [(step.name, step.spec, step.there) for step in made.steps] == [
+        ("https://mirror.test", ClusterSpec(registry_mirrors=["https://mirror.test"]), False),
+        ("http://known.test:5000", None, True),
+        ("old.test", None, False),
+        ("plain.test:5000", ClusterSpec(insecure_registries=["plain.test:5000"]), False),
+        ("10.0.0.0/8", ClusterSpec(insecure_registries=["10.0.0.0/8"]), False),
+    ]
+    assert (made.blocked, "secret" in repr(made)) == ([], False)

@@ -169,13 +169,24 @@ def test_a_swarm_that_dockers_client_reads_and_writes_keeps_what_docker_does_not
         lost_after=specs.LostAfter(never=True),
         dashboard=specs.DashboardConfig(port=8443),
         allowed_registries=["docker.io/library"],
+        registry_mirrors=["https://mirror.test"],
+        insecure_registries=["10.0.0.0/8"],
     )
     spec.raft.read_lease.nanos = 300_000_000
     spec.ca.node_cert_expiry.seconds = 3600
     spec.dispatcher.heartbeat_period.seconds = 5
     spec.orchestration.task_history_retention_limit = 3
     shape = responses.cluster(objects.Cluster(spec=spec))["Spec"]
-    for name in ("Strategy", "Rebalance", "LostAfter", "EncryptNetworks", "DashboardPort", "AllowedRegistries"):
+    for name in (
+        "RegistryMirrors",
+        "InsecureRegistries",
+        "Strategy",
+        "Rebalance",
+        "LostAfter",
+        "EncryptNetworks",
+        "DashboardPort",
+        "AllowedRegistries",
+    ):
         del shape[name]
     del shape["Raft"]["ReadLease"]
     given = over_the_wire(shape)

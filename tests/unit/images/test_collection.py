@@ -4,7 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from flota.worker.images.gc_policy import CacheMount, Disk, Garbage, Rules, choose, freed, garbage
+from flota.worker.images.gc_policy import (
+    CacheMount,
+    Disk,
+    Garbage,
+    Needed,
+    Rules,
+    choose,
+    freed,
+    garbage,
+    irreplaceable,
+)
 from flota.worker.images.index import ImageRecord, Index, LayerRecord, StepRecord
 
 DAY = 86400.0
@@ -68,3 +78,33 @@ def test_no_rule_for_the_disk() -> None:
 def test_shared_layers_are_not_freed_before_the_last_image() -> None:
     assert freed(INDEX, ["old"]) == 10
     assert freed(INDEX, ["old", "new"]) == 30
+
+
+def built(name: str, age: float) -> ImageRecord:
+    return ImageRecord(tags=frozenset({f"docker.io/library/{name}"}), built=NOW - age, used=NOW - age)
+
+
+def test_built_images_go_with_their_names_but_the_last_build_has_a_day() -> None:
+    ages = {"app:1": 900, "app:2": 600, "app:3": 300, "base:1": 3600, "tool:1": 2 * DAY}
+    index = Index({name: built(name, age) for name, age in ages.items()})
+    assert choose(index, {"app:2"}, Rules(), Disk(100, 100), NOW) == ["tool:1", "app:1"]
+    assert choose(index, (), Rules(max_age=1), EMPTY, NOW) == []
+    loaded = index.with_image("tool:1", replace(index.images["tool:1"], built=0.0), {})
+    assert choose(loaded, {"app:2"}, Rules(), Disk(100, 100), NOW) == ["app:1"]
+
+
+def test_quick_deploys_do_not_fill_the_disk() -> None:
+    index = Index({str(number): built(f"app:{number}", 20 - number) for number in range(12)})
+    assert choose(index, (), Rules(), Disk(100, 100), NOW) == ["0", "1"]
+
+
+def test_a_build_gets_the_space_that_it_is_expected_to_take() -> None:
+    assert choose(INDEX, (), Rules(), Disk(70, 100, 30), NOW) == []
+    assert choose(INDEX, (), Rules(), Disk(70, 100, 35), NOW) == ["older"]
+
+
+def test_a_push_does_not_replace_an_image_that_a_service_calls_by_its_id() -> None:
+    pushed = replace(built("app:1", DAY), pulled=True, digests=frozenset({"docker.io/library/app@sha256:1"}))
+    index = Index({"id": pushed})
+    assert irreplaceable(index, Needed({"id"})) == set()
+    assert irreplaceable(index, Needed({"id"}, {"id"})) == irreplaceable(index, None) == {"id"}

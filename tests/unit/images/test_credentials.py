@@ -51,7 +51,7 @@ def test_none(text: str) -> None:
         (base64.b64encode(b"no json").decode(), "base64 of a JSON object"),
         (base64.b64encode(b"[]").decode(), "base64 of a JSON object"),
         (base64.b64encode(given(username=1, password="x")).decode(), "username is no text"),
-        (base64.b64encode(given(registrytoken="x")).decode(), "registrytoken is not supported"),
+        (base64.b64encode(given(registrytoken="x\n")).decode(), "registrytoken is not printable"),
     ],
 )
 def test_what_is_refused_is_not_repeated(text: str, message: str) -> None:

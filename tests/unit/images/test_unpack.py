@@ -267,7 +267,6 @@ def test_the_unpacking_thread_alone_is_confined(target: Path) -> None:
 def test_damaged_archives(target: Path) -> None:
     good = tar([("a", b"x" * 1000), ("b", b"y" * 1000)])
     for data, message in (
-        (b"", "not a tar archive"),
         (b"x" * 2000, "not a tar archive"),
         (good[:1000], "the archive ends too early"),
         (good[:1700], "damaged at byte 1536"),

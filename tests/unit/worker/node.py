@@ -85,6 +85,9 @@ class Node:
             raise ImageNotFound(f"no such image: {reference}")
         return FakeImage("sha256:1", self.image)
 
+    async def refresh(self, reference: str, credentials: Callable[[], Awaitable[str]] = ...) -> str:  # type: ignore[assignment]
+        return ""
+
     def hold(self, user: str, image_id: str, *others: str) -> None:
         self.held[user] = image_id
 

@@ -65,11 +65,12 @@ class SharedImages:
         catalogue = self._index.catalogue
         found = []
         for image_id, record in catalogue.index.images.items():
-            if not record.removed and all(catalogue.index.layers[one].tar_size for one in record.layers):
+            if not record.removed and all(catalogue.index.layers[one].has_recipe for one in record.layers):
                 known = catalogue.describe(image_id)
                 digests = filter(None, (record.index, record.manifest)) if record.pulled else ()
                 tags = sorted(unregistered_tags(image_id, record))
                 held = HeldImage(id=image_id, tags=tags, platform=known.platform, digests=digests)
+                held.copied = record.is_copy(image_id)
                 if known.HasField("created_at"):
                     held.created_at.CopyFrom(known.created_at)
                 found.append(held)
@@ -96,7 +97,7 @@ class SharedImages:
     async def layer(self, diff_id: str, offset: int) -> AsyncGenerator[bytes, None]:
         """A layer's plain tar from `offset` on. Raises ImageNotFound, FailedPrecondition (it cannot be made again)."""
         layers = self._index.catalogue.index.layers
-        chain_id = next((one for one, layer in layers.items() if layer.diff_id == diff_id and layer.tar_size), None)
+        chain_id = next((one for one, layer in layers.items() if layer.diff_id == diff_id and layer.has_recipe), None)
         if chain_id is None:
             raise ImageNotFound(f"no such layer: {diff_id}")
         layer = layers[chain_id]

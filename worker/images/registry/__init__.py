@@ -3,6 +3,8 @@
 Other packages use `Registries` (client.py). From a name to a layer on the disk:
 
     configuration   registries.conf(5) ──► endpoints of a name: mirrors, then the registry itself
+    mirror_logins   auth.json ──► this node's credentials for a mirror
+    proxies         HTTPS_PROXY, NO_PROXY ──► the proxy of a request (socks: one of that kind)
     trust           certs.d ──► trusted certificate authorities
     challenges      WWW-Authenticate of a 401 ──► authorization: credentials or a token, renewed in time
     transport       one request: redirects, refusals ──► failures: error messages

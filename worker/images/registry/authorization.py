@@ -54,6 +54,9 @@ class Authorization:
             if self._value != used:
                 # Another request has renewed it meanwhile.
                 return True
+            if self._credentials is not None and self._credentials.registry_token:
+                self._value = f"Bearer {self._credentials.registry_token}"
+                return self._value != used
             for one in challenges:
                 if one.scheme == "bearer" and one.parameters.get("realm"):
                     await self._get_token(one)

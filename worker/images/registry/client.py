@@ -1,7 +1,7 @@
 """`Registries`: this node's access to all registries."""
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import Executor
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
@@ -11,7 +11,7 @@ from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
 from flota.worker.images.credentials import credentials, name_and_password
 from flota.worker.images.errors import PullRefused
-from flota.worker.images.registry.configuration import Configuration
+from flota.worker.images.registry.configuration import Configuration, Endpoint, SwarmRegistries, with_ranges
 from flota.worker.images.registry.failures import Failures
 
 if TYPE_CHECKING:
@@ -22,9 +22,14 @@ if TYPE_CHECKING:
 
 class Registries:
     """`insecure` are hosts that may use plain HTTP or any certificate, as those on this machine may; `limit` is the
-    read timeout in seconds; `threads` wait for the registries."""
+    read timeout in seconds; `threads` wait for the registries; `stored` blocks, and gives the manifest or
+    configuration of a digest if this node has it."""
 
-    def __init__(self, insecure: Collection[str], limit: float, threads: Executor) -> None:
+    def __init__(
+        self, insecure: Collection[str], limit: float, threads: Executor, stored: Callable[[str], bytes] = lambda _: b""
+    ) -> None:
+        self.of_swarm = SwarmRegistries()
+        self._stored = stored
         self._insecure = frozenset(insecure)
         self._limit = limit
         self._threads = threads
@@ -39,10 +44,10 @@ class Registries:
         """
         known = credentials(auth)
         async with self._registered():
-            configuration, repository = await asyncio.to_thread(_for_pulling)
-            endpoints = configuration.endpoints(name, self._insecure)
+            repository = await asyncio.to_thread(_for_pulling)
+            endpoints = await self._endpoints(name)
             async with AsyncExitStack() as stack:
-                yield repository(name, endpoints, known, self._limit, self._threads, stack)
+                yield repository(name, endpoints, known, self._limit, self._threads, stack, self._stored)
 
     @asynccontextmanager
     async def destination(
@@ -54,9 +59,9 @@ class Registries:
         known = credentials(auth)
         scopes = [f"repository:{name.path}:pull,push", *(f"repository:{one}:pull" for one in sources)]
         async with self._registered():
-            configuration, destination, transport = await asyncio.to_thread(_for_pushing)
+            destination, transport = await asyncio.to_thread(_for_pushing)
             # Mirrors are only for pulling.
-            endpoint = configuration.endpoints(name, self._insecure)[-1]
+            endpoint = (await self._endpoints(name))[-1]
             failures = Failures(name.familiar, endpoint.host, self._limit, f"pushing {name.familiar} to")
             shown = known if endpoint.host == name.host else None
             async with transport(endpoint, shown, failures, self._limit, self._threads, scopes) as made:
@@ -69,9 +74,9 @@ class Registries:
         """
         name_and_password(auth)
         async with self._registered():
-            configuration, _, transport = await asyncio.to_thread(_for_pushing)
+            _, transport = await asyncio.to_thread(_for_pushing)
             # The name does not matter.
-            endpoint = replace(configuration.endpoints(ImageReference(host, "any"), self._insecure)[-1], path="")
+            endpoint = replace((await self._endpoints(ImageReference(host, "any")))[-1], path="")
             failures = Failures("", host, self._limit, "showing credentials to")
             try:
                 async with transport(endpoint, credentials(auth), failures, self._limit, self._threads) as made:
@@ -87,6 +92,16 @@ class Registries:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+
+    async def _endpoints(self, name: ImageReference) -> list[Endpoint]:
+        """Raises PullRefused, RegistryUnavailable."""
+        insecure, mirrors = self._insecure | self.of_swarm.insecure, self.of_swarm.mirrors
+
+        def find() -> list[Endpoint]:
+            return [with_ranges(one, insecure) for one in Configuration.read().endpoints(name, insecure, mirrors)]
+
+        # Not in the default threads: a name server may take long.
+        return await asyncio.get_running_loop().run_in_executor(self._threads, find)
 
     @asynccontextmanager
     async def _registered(self) -> AsyncIterator[None]:
@@ -104,17 +119,17 @@ class Registries:
             self._tasks.discard(task)
 
 
-# Imported on first use, to save memory on nodes that never ask a registry. These block, and raise RegistryUnavailable.
+# Imported on first use, to save memory on nodes that never ask a registry. These block.
 
 
-def _for_pulling() -> "tuple[Configuration, type[Repository]]":
+def _for_pulling() -> "type[Repository]":
     from flota.worker.images.registry.repository import Repository
 
-    return Configuration.read(), Repository
+    return Repository
 
 
-def _for_pushing() -> "tuple[Configuration, type[Destination], type[Transport]]":
+def _for_pushing() -> "tuple[type[Destination], type[Transport]]":
     from flota.worker.images.registry.pushing import Destination
     from flota.worker.images.registry.transport import Transport
 
-    return Configuration.read(), Destination, Transport
+    return Destination, Transport

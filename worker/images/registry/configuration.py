@@ -1,22 +1,25 @@
 """Reads registries.conf(5): the mirrors and other locations of an image name, and which may use plain HTTP.
 
 The file and its drop-ins are those of skopeo and Podman, in the same directories. Short-name aliases are not used:
-our names are always complete. `Configuration.endpoints` is pure.
+our names are always complete. The swarm's own settings are added to it. `Configuration.endpoints` is pure.
 """
 
 import ipaddress
 import os
 import re
+import socket
 import tomllib
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from flota.v1.image_references import ImageReference
 from flota.worker.images.errors import PullRefused, RegistryUnavailable
 
+HUB, HUB_SERVER = "docker.io", "registry-1.docker.io"
 _FILE = "containers/registries.conf"
 _WHICH = ("all", "digest-only", "tag-only")
 
@@ -29,6 +32,16 @@ class Endpoint:
     path: str
     # It may use plain HTTP, or any certificate.
     insecure: bool = False
+    # What comes before /v2/, if that is not to be found out from the host.
+    url: str = ""
+
+
+@dataclass(frozen=True)
+class SwarmRegistries:
+    """The swarm's settings, which mean what Docker's do: URLs of mirrors of Docker Hub, and hosts or ranges."""
+
+    mirrors: tuple[str, ...] = ()
+    insecure: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -69,11 +82,21 @@ class Configuration:
                 raise RegistryUnavailable(f"images cannot be pulled: {file}: {error}") from None
         return cls(tuple(rules.values()))
 
-    def endpoints(self, name: ImageReference, insecure: Collection[str]) -> list[Endpoint]:
-        """The endpoints to try, in order, the registry itself last; `insecure` are hosts that may be so.
+    def endpoints(
+        self, name: ImageReference, insecure: Collection[str], mirrors: Collection[str] = ()
+    ) -> list[Endpoint]:
+        """The endpoints to try, in order, the registry itself last; `insecure` are hosts that may be so, `mirrors`
+        those of the swarm.
 
         Raises PullRefused (it is blocked).
         """
+        *own, last = self._endpoints(name, insecure)
+        for url in mirrors if name.host == HUB else ():
+            host = urlsplit(url).netloc
+            own.append(Endpoint(host, name.path, is_insecure(host, insecure), url.rstrip("/")))
+        return [*own, last]
+
+    def _endpoints(self, name: ImageReference, insecure: Collection[str]) -> list[Endpoint]:
         best: tuple[int, _Rule] | None = None
         for one in self.rules:
             length = _match(name.name, one.prefix)
@@ -103,6 +126,17 @@ def is_insecure(host: str, named: Collection[str]) -> bool:
     with suppress(ValueError):
         return ipaddress.ip_address(address.strip("[]")).is_loopback
     return False
+
+
+def with_ranges(endpoint: Endpoint, insecure: Collection[str]) -> Endpoint:
+    """The endpoint as an insecure one, if its host has an address in one of the ranges among `insecure`. Blocks."""
+    ranges = [ipaddress.ip_network(one, strict=False) for one in insecure if "/" in one]
+    if ranges and not endpoint.insecure:
+        with suppress(OSError, ValueError):
+            found = socket.getaddrinfo(urlsplit(f"//{endpoint.host}").hostname, None, type=socket.SOCK_STREAM)
+            if any(ipaddress.ip_address(one[4][0]) in each for one in found for each in ranges):
+                return replace(endpoint, insecure=True)
+    return endpoint
 
 
 def _files(environment: Mapping[str, str]) -> list[Path]:

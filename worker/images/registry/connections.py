@@ -12,12 +12,11 @@ import os
 import socket
 import ssl
 import threading
-import urllib.request
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any, TypeVar
-from urllib.parse import SplitResult, unquote
+from urllib.parse import SplitResult, unquote, urlsplit
 
 import urllib3
 from aiohappyeyeballs import start_connection
@@ -25,14 +24,14 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 
 from flota.base.background import to_the_end
-from flota.worker.images.registry.configuration import is_insecure
+from flota.worker.images.registry import socks
 from flota.worker.images.registry.failures import ConnectionFailed
+from flota.worker.images.registry.proxies import proxy_for
 
 _CONNECT_LIMIT = 30.0
 _HANDSHAKE_LIMIT = 10.0
 # Happy Eyeballs, as in browsers: seconds until the next address is tried in parallel.
 _STAGGER = 0.25
-_PORTS = {"http": 80, "https": 443}
 _PIECE = 256 << 10
 # Idle connections kept for each server.
 _KEPT = 8
@@ -56,11 +55,16 @@ class Exchange:
         # The connection was reused: the server may have closed it meanwhile.
         self.used_before = False
         self.target = ""
+        # The SOCKS proxy that new connections go through, if any.
+        self.socks: SplitResult | None = None
+        # What the response is read from.
+        self.reading: socket.socket | None = None
         self.limit = limit
         self._threads = threads
         self._loop = asyncio.get_running_loop()
         self._connecting: concurrent.futures.Future[socket.socket] | None = None
         self._handle: socket.socket | None = None
+        self._handles: list[socket.socket] = []
         self._interrupted = False
 
     async def read(self, take: Callable[[bytes], bool]) -> None:
@@ -74,6 +78,10 @@ class Exchange:
 
         def pour() -> None:
             while part := response.read1(_PIECE, decode_content=False):
+                # Only the first byte may take longer. After the last one the connection may be closed or reused.
+                if self.reading is not None and not response.closed:
+                    self.reading.settimeout(self.limit)
+                self.reading = None
                 if not take(part):
                     return
             # The connection may serve another request by now.
@@ -115,9 +123,16 @@ class Exchange:
 
     def use(self, handle: socket.socket) -> None:
         """Called in the thread: remember the connection that the request uses, for `interrupt`."""
-        self._handle = handle
+        # A descriptor of its own: the connection closes its one before the content of its last response is read.
+        self._handle = handle.dup()
+        self._handles.append(self._handle)
         if self._interrupted:
             raise ConnectionFailed("the request was cancelled")
+
+    def close(self) -> None:
+        """Call it when no thread works for this exchange any longer."""
+        for handle in self._handles:
+            handle.close()
 
     def _raw(self, function: Callable[[], T]) -> T:
         _current.exchange = self
@@ -135,7 +150,10 @@ class _Connection(HTTPConnection):
 
     def _new_conn(self) -> socket.socket:
         exchange: Exchange = _current.exchange
-        made = exchange.connect(self._dns_host, self.port, "proxy " if self.proxy is not None else "")
+        if (through := exchange.socks) is not None:
+            made = exchange.connect(through.hostname or "", through.port or socks.PORT, "proxy ")
+        else:
+            made = exchange.connect(self._dns_host, self.port, "proxy " if self.proxy is not None else "")
         for option in self.socket_options or ():
             made.setsockopt(*option)
         # The timeout of the handshakes; afterwards urllib3 sets its own.
@@ -144,7 +162,13 @@ class _Connection(HTTPConnection):
         # A second descriptor of the connection, which stays usable when TLS wraps the first socket.
         self._handle = made.dup()
         exchange.used_before = False
-        exchange.use(self._handle)
+        try:
+            exchange.use(self._handle)
+            if through is not None:
+                socks.shake_hands(made, through, self.host.strip("[]"), self.port)
+        except BaseException:
+            made.close()
+            raise
         return made
 
     def request(self, method: str, url: str, *args: Any, **kwargs: Any) -> None:
@@ -155,6 +179,7 @@ class _Connection(HTTPConnection):
         # The original target: urllib3 would re-encode some characters, which breaks signed URLs.
         super().request(method, exchange.target, *args, **kwargs)
         self._served = True
+        exchange.reading = self.sock
 
     def close(self) -> None:
         super().close()
@@ -189,12 +214,17 @@ class Connections:
         for manager in self._managers.values():
             manager.clear()
 
-    async def ask(self, method: str, url: SplitResult, headers: Mapping[str, str], body: Body) -> Exchange:
+    async def ask(
+        self, method: str, url: SplitResult, headers: Mapping[str, str], body: Body, patience: float = 1
+    ) -> Exchange:
         """Send a request; returns when the headers have come. Call `done` after reading the content.
 
+        The first byte of the content may take `patience` times the limit.
         Raises ConnectionFailed, OSError, http.client.HTTPException.
         """
         proxy = proxy_for(url)
+        through = _socks_proxy(proxy)
+        proxy = proxy if through is None else ""
         manager = self._manager(proxy)
         target = (url.path or "/") + (f"?{url.query}" if url.query else "")
         if proxy and url.scheme == "http":
@@ -203,7 +233,7 @@ class Connections:
         # Retries after each stale connection from the pool, until the request goes over a new one.
         while True:
             exchange = Exchange(self._threads, self._limit)
-            exchange.target = target
+            exchange.target, exchange.socks = target, through
 
             def request(exchange: Exchange = exchange) -> None:
                 exchange.response = manager.urlopen(
@@ -212,14 +242,17 @@ class Connections:
                     headers=headers,
                     body=body() if callable(body) else body,
                     redirect=False,
+                    timeout=urllib3.Timeout(connect=self._limit, read=self._limit * patience),
                     preload_content=False,
                 )
 
             try:
                 await exchange.in_thread(request)
-            except TimeoutError:
+            except (TimeoutError, ConnectionFailed):
+                exchange.close()
                 raise
             except (OSError, http.client.HTTPException):
+                exchange.close()
                 # A reused connection was closed by the server meanwhile: retry, unless the body came in parts.
                 if not exchange.used_before or callable(body):
                     raise
@@ -227,6 +260,7 @@ class Connections:
                 # The answer may have come at the same moment.
                 if exchange.response is not None:
                     exchange.response.close()
+                exchange.close()
                 raise
             else:
                 return exchange
@@ -240,6 +274,7 @@ class Connections:
             response.drain_conn()
         # No effect on a released connection.
         response.close()
+        exchange.close()
 
     def _manager(self, proxy: str) -> urllib3.PoolManager:
         if proxy not in self._managers:
@@ -271,19 +306,17 @@ async def _connected(host: str, port: int, limit: float, what: str) -> socket.so
         raise ConnectionFailed(f"connect: {what}{_system(error)}") from None
 
 
-def proxy_for(url: SplitResult) -> str:
-    """The proxy from HTTP_PROXY, HTTPS_PROXY and NO_PROXY; empty if none, and always for this machine itself."""
-    host = url.hostname or ""
-    named = f"[{host}]:{port(url)}" if ":" in host else f"{host}:{port(url)}"
-    if is_insecure(named, ()) or urllib.request.proxy_bypass_environment(named):  # type: ignore[attr-defined]
-        return ""
-    found = urllib.request.getproxies_environment().get(url.scheme, "")
-    return found if not found or "://" in found else f"http://{found}"
-
-
-def port(url: SplitResult) -> int:
-    """The URL's port, or the default of its scheme."""
-    return url.port or _PORTS.get(url.scheme, 80)
+def _socks_proxy(proxy: str) -> SplitResult | None:
+    """The proxy's URL if it is one for SOCKS. Raises ConnectionFailed."""
+    if not proxy:
+        return None
+    with suppress(ValueError):
+        found = urlsplit(proxy)
+        # `port` raises ValueError if it is invalid.
+        if found.scheme in ("http", "https", *socks.SCHEMES) and found.hostname and found.port != 0:
+            return found if found.scheme in socks.SCHEMES else None
+    # The value may contain a password.
+    raise ConnectionFailed("invalid HTTPS_PROXY or HTTP_PROXY: http://, https:// or socks5://HOST[:PORT] is needed")
 
 
 def host_header(url: SplitResult) -> str:

@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import Any
 
 from flota.rpc.errors import FlotaError
-from flota.worker.images.errors import ImageNotFound, PullRefused, RegistryUnavailable, RegistryUnreachable
+from flota.worker.images.errors import ImageNotFound, PullRefused, RateLimited, RegistryUnavailable, RegistryUnreachable
 from flota.worker.images.json_documents import from_json
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
-# Temporary: rate limits, or trouble at a gateway in front of the registry.
-_PASSING = {408, 429, 500, 502, 503, 504}
+# Temporary: trouble at a gateway in front of the registry.
+_PASSING = {408, 500, 502, 503, 504}
 _LONGEST = 300
 # distribution's message for every failure of its own storage, and the one such failure that is not temporary.
 _NOTHING_SAID, _FULL = "unknown error", "no space left on device"
@@ -32,6 +32,10 @@ class TemporaryFailure(RegistryUnavailable):
         super().__init__(message)
         self.wait = wait
         self.silent = silent
+
+
+class TooManyRequests(TemporaryFailure, RateLimited):
+    """A rate limit, which a retry may or may not pass."""
 
 
 class Failures:
@@ -62,6 +66,9 @@ class Failures:
     def answer(self, status: int, body: bytes, *, wait: float = 0.0, manifest: bool = False) -> FlotaError:
         """The error for an HTTP status that is not a success."""
         code, said = _said(status, body)
+        if status == 429 or code == "toomanyrequests":
+            again = f" (try again in {wait:.0f} s)" if wait else ""
+            return TooManyRequests(self._failed(f"{said}{again}"), wait=wait)
         if status in (401, 403):
             return self.refusal(said)
         if manifest and (status == 404 or code in _NOT_THERE):
@@ -70,19 +77,20 @@ class Failures:
             return TemporaryFailure(self._failed(said), wait=wait)
         return self.other(said)
 
-    def trouble(self, error: OSError | http.client.HTTPException | ConnectionFailed) -> FlotaError:
-        """The error for a missing or incomplete answer."""
+    def trouble(self, error: OSError | http.client.HTTPException | ConnectionFailed, patience: float = 1) -> FlotaError:
+        """The error for a missing or incomplete answer, which was awaited for `patience` times the limit."""
         if isinstance(error, ConnectionFailed):
             return RegistryUnreachable(f"registry {self._host} cannot be reached: {error}")
         if isinstance(error, TimeoutError):
-            return TemporaryFailure(f"registry {self._host} sends nothing (for {self._limit:g} s)", silent=True)
+            waited = self._limit * patience
+            return TemporaryFailure(f"registry {self._host} sends nothing (for {waited:g} s)", silent=True)
         if isinstance(error, ssl.SSLCertVerificationError):
             return self.other(self._certificate(error.verify_message))
         if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | http.client.IncompleteRead):
             return self.broken("the connection ended too early")
         if isinstance(error, ssl.SSLError):
             if error.reason in _NO_TLS:
-                said = "it speaks plain HTTP, which is only trusted if the daemon's --insecure-registry names it"
+                said = "it speaks plain HTTP, which is only trusted if `swarm update --insecure-registry` names it"
                 return self.other(said)
             return self.other(f"TLS with it fails: {error.reason or error}")
         if isinstance(error, http.client.RemoteDisconnected):

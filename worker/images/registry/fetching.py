@@ -10,7 +10,7 @@ import re
 import time
 from collections.abc import Callable
 
-from flota.worker.images.errors import BadImage, RegistryUnreachable
+from flota.worker.images.errors import BadImage, RateLimited, RegistryUnreachable
 from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.partial_blobs import Part
 from flota.worker.images.registry.transport import Answer, Transport
@@ -23,6 +23,12 @@ FIRST_WAIT = 0.2
 _LONGEST_WAIT = 10.0
 # Backoff in seconds for documents, unless the registry asks for more; they are small, so a retry fetches all of it.
 WAITS = (0.3, 1.0, 2.0)
+# Seconds of a Retry-After that a pull waits for: the user is told of a longer rate limit at once.
+LONGEST_RETRY_AFTER = 3.0
+# Seconds after which a layer or a push is tried again, whatever Retry-After says.
+LONGEST_PAUSE = 30.0
+# A cache may fetch or scan a whole layer before it sends the first byte: that may take this many times the limit.
+_PATIENCE = 30
 # Seconds between progress reports.
 _TELL_EVERY = 0.1
 _RANGE = re.compile(r"bytes (\d+)-\d+/(?:\d+|\*)")
@@ -65,6 +71,9 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
                 raise
             mixed = part.size > 0
             wait = error.wait if isinstance(error, TemporaryFailure) else 0.0
+            if isinstance(error, RateLimited) and wait > LONGEST_RETRY_AFTER:
+                raise
+            wait = min(wait, LONGEST_PAUSE)
             wait = max(wait, min(FIRST_WAIT * 2 ** (failed - 1), _LONGEST_WAIT) * random.uniform(0.5, 1.0))
             note(part.size, f"Retrying at {part.size / 1e6:.1f} MB in {wait:.1f} s")
             await asyncio.sleep(wait)
@@ -73,7 +82,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
 async def _read(transport: Transport, digest: str, size: int, part: Part, note: Note) -> None:
     """One request, from the end of the file on. Raises TemporaryFailure and what `fetch` does."""
     headers = {"Range": f"bytes={part.size}-"} if part.size else {}
-    async with transport.get(f"blobs/{digest}", headers, also=(416,)) as answer:
+    async with transport.get(f"blobs/{digest}", headers, also=(416,), patience=_PATIENCE) as answer:
         if part.size and (answer.status != 206 or not _begins_at(answer, part.size)):
             again = answer.status == 416 or answer.status == 206
             await part.empty()
@@ -83,7 +92,7 @@ async def _read(transport: Transport, digest: str, size: int, part: Part, note: 
             raise transport.failures.other(f"status {answer.status} for a layer")
         note(part.size, "")
         await _append(answer, size, part, note)
-    if part.size < size:
+    if part.size < size and part.digest != digest:
         raise transport.failures.broken("the connection ended too early")
 
 

@@ -80,7 +80,7 @@ class Destination:
                 silent = isinstance(error, TemporaryFailure) and error.silent
                 if failed >= fetching.TRIES or silent:
                     raise
-                wait = error.wait if isinstance(error, TemporaryFailure) else 0.0
+                wait = min(error.wait, fetching.LONGEST_PAUSE) if isinstance(error, TemporaryFailure) else 0.0
                 pause = min(fetching.FIRST_WAIT * 2**failed, _LONGEST_WAIT) * random.uniform(0.5, 1.0)
                 note(0, f"Retrying in {max(wait, pause):.1f} s")
                 await asyncio.sleep(max(wait, pause))
@@ -95,7 +95,7 @@ class Destination:
             except TemporaryFailure as error:
                 if wait is None or error.silent:
                     raise
-                await asyncio.sleep(max(wait, error.wait))
+                await asyncio.sleep(max(wait, min(error.wait, fetching.LONGEST_PAUSE)))
 
     async def _send(self, blob: Blob, note: Note) -> None:
         async with self._transport.request("POST", "blobs/uploads/", {"Content-Length": "0"}) as answer:

@@ -2,23 +2,32 @@
 
 import asyncio
 import json
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import AsyncExitStack
 from typing import TypeVar
 
+import structlog
+
 from flota.rpc.errors import FlotaError
 from flota.v1.image_references import ImageReference
+from flota.worker.images.archives import digest_of
 from flota.worker.images.credentials import Credentials
-from flota.worker.images.errors import BadImage
+from flota.worker.images.errors import BadImage, ImageNotFound, RateLimited, RegistryUnreachable
 from flota.worker.images.registry.configuration import Endpoint
 from flota.worker.images.registry.failures import Failures, TemporaryFailure
-from flota.worker.images.registry.fetching import WAITS, Note, fetch
+from flota.worker.images.registry.fetching import LONGEST_RETRY_AFTER, WAITS, Note, fetch
+from flota.worker.images.registry.mirror_logins import login_for
 from flota.worker.images.registry.partial_blobs import PartialBlobs
 from flota.worker.images.registry.transport import Transport
 
+_log = structlog.get_logger("images")
 _LARGEST_DOCUMENT = 16 << 20
 _MOST_TAGS = 10_000
+_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
+# A registry that is a cache may take this many times the limit for a document; a mirror that does is passed over.
+_PATIENCE = 5
 _MANIFESTS = ", ".join(
     (
         "application/vnd.oci.image.manifest.v1+json",
@@ -32,7 +41,7 @@ T = TypeVar("T")
 
 
 class Repository:
-    """See the module's docstring. `stack` closes the connections."""
+    """See the module's docstring. `stack` closes the connections; `stored` blocks, and gives this node's documents."""
 
     def __init__(
         self,
@@ -42,7 +51,11 @@ class Repository:
         limit: float,
         threads: Executor,
         stack: AsyncExitStack,
+        stored: Callable[[str], bytes] = lambda _: b"",
     ) -> None:
+        self._stored = stored
+        # Whether the registry has shown the caller a manifest: only then may stored documents stand in for its own.
+        self._is_admitted = False
         self._name = name
         self._endpoints = list(endpoints)
         self._credentials = credentials
@@ -57,12 +70,33 @@ class Repository:
 
         Raises ImageNotFound, PullRefused, RegistryUnavailable.
         """
+        if name.digest and (known := await self._known(name.digest)):
+            return known
         path = f"manifests/{name.digest or name.tag}"
-        return await self._first(lambda transport: _document(transport, path, {"Accept": _MANIFESTS}))
+
+        async def ask(transport: Transport) -> bytes:
+            # Limits of pulls count GET, but not HEAD.
+            if not name.digest and (digest := await self._head(transport, path)):
+                self._is_admitted = True
+                if known := await self._known(digest):
+                    return known
+            return await self._document(transport, path, {"Accept": _MANIFESTS})
+
+        return await self._first(ask)
+
+    async def digest(self, name: ImageReference) -> str:
+        """The digest of a tag, if possible without a request that counts as a pull. Raises like `manifest`."""
+        path = f"manifests/{name.tag}"
+
+        async def ask(transport: Transport) -> str:
+            found = await self._head(transport, path)
+            return found or digest_of(await self._document(transport, path, {"Accept": _MANIFESTS}))
+
+        return await self._first(ask)
 
     async def tags(self) -> list[str]:
         """All tags. Raises BadImage, and like `manifest`."""
-        data = await self._first(lambda transport: _document(transport, f"tags/list?n={_MOST_TAGS}", {}))
+        data = await self._first(lambda transport: self._document(transport, f"tags/list?n={_MOST_TAGS}", {}))
         try:
             tags = json.loads(data)["tags"] or []
         except (ValueError, KeyError, TypeError):
@@ -73,7 +107,9 @@ class Repository:
 
     async def configuration(self, digest: str, largest: int = _LARGEST_DOCUMENT) -> bytes:
         """The configuration of that digest, or another document of up to `largest` bytes. Raises like `manifest`."""
-        return await self._first(lambda transport: _document(transport, f"blobs/{digest}", {}, largest))
+        if known := await self._known(digest):
+            return known
+        return await self._first(lambda transport: self._document(transport, f"blobs/{digest}", {}, largest))
 
     async def layer(self, partial_blobs: PartialBlobs, digest: str, size: int, note: Note) -> None:
         """Fetch a layer into `partial_blobs`, where the caller holds it; `size` is that of the manifest.
@@ -93,6 +129,8 @@ class Repository:
             try:
                 found = await ask(await self._transport(endpoint))
             except FlotaError as error:
+                if endpoint is not self._endpoints[-1] and not isinstance(error, ImageNotFound):
+                    _log.warning("a mirror fails", mirror=endpoint.host, reason=str(error))
                 if said is None or endpoint is self._endpoints[-1]:
                     said = error
             else:
@@ -104,22 +142,49 @@ class Repository:
     async def _transport(self, endpoint: Endpoint) -> Transport:
         if endpoint not in self._open:
             # The credentials are for the registry itself and must not be sent to its mirrors.
-            known = self._credentials if endpoint.host == self._name.host else None
+            is_mirror = endpoint.host != self._name.host
+            known = await asyncio.to_thread(login_for, endpoint) if is_mirror else self._credentials
             failures = Failures(self._name.familiar, endpoint.host, self._limit)
             made = Transport(endpoint, known, failures, self._limit, self._threads)
             self._open[endpoint] = await self._stack.enter_async_context(made)
         return self._open[endpoint]
 
+    async def _known(self, digest: str) -> bytes:
+        return await asyncio.to_thread(self._stored, digest) if self._is_admitted else b""
 
-async def _document(
-    transport: Transport, path: str, headers: dict[str, str], largest: int = _LARGEST_DOCUMENT
-) -> bytes:
-    for wait in (*WAITS, None):
+    def _patience(self, transport: Transport) -> float:
+        return _PATIENCE if transport is self._open.get(self._endpoints[-1]) else 1
+
+    async def _head(self, transport: Transport, path: str) -> str:
+        """The digest that the registry names for a manifest; empty if it does not: GET then says why, or works.
+
+        Raises RegistryUnavailable if there is no answer.
+        """
         try:
-            async with transport.get(path, headers) as answer:
-                return await answer.document(largest)
-        except TemporaryFailure as error:
-            if wait is None or error.silent:
+            headers, patience = {"Accept": _MANIFESTS}, self._patience(transport)
+            async with transport.request("HEAD", path, headers, patience=patience) as answer:
+                digest = answer.header("Docker-Content-Digest").strip()
+                return digest if answer.status == 200 and _DIGEST.fullmatch(digest) else ""
+        except FlotaError as error:
+            if isinstance(error, RegistryUnreachable) or (isinstance(error, TemporaryFailure) and error.silent):
                 raise
-            await asyncio.sleep(max(wait, error.wait))
-    raise AssertionError
+            return ""
+
+    async def _document(
+        self, transport: Transport, path: str, headers: dict[str, str], largest: int = _LARGEST_DOCUMENT
+    ) -> bytes:
+        waited = 0.0
+        for wait in (*WAITS, None):
+            try:
+                async with transport.get(path, headers, patience=self._patience(transport)) as answer:
+                    return await answer.document(largest)
+            except TemporaryFailure as error:
+                # A limit that outlasts a short wait is reported, not waited for.
+                is_lasting = waited + error.wait > LONGEST_RETRY_AFTER or (
+                    isinstance(error, RateLimited) and waited > 1
+                )
+                if wait is None or error.silent or is_lasting:
+                    raise
+                waited += max(wait, error.wait)
+                await asyncio.sleep(max(wait, error.wait))
+        raise AssertionError

@@ -1,38 +1,47 @@
 """Requests to one repository: HTTPS or HTTP, proxies, authorization, redirects.
 
-The Authorization header is sent to the registry only, never to a server it redirects to (blobs are often elsewhere).
+Credentials go to the registry and its token server, never to a server that a request is redirected to (blobs are often
+elsewhere), unless the whole registry has moved there.
 """
 
 import asyncio
+import gzip
 import http.client
+import io
+import string
+import time
+import zlib
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from email.utils import parsedate_to_datetime
 from types import TracebackType
-from urllib.parse import SplitResult, urlencode, urljoin, urlsplit
+from urllib.parse import SplitResult, quote, urlencode, urljoin, urlsplit
 
 from flota.rpc.errors import FlotaError
 from flota.worker.images.credentials import Credentials
 from flota.worker.images.registry import challenges
 from flota.worker.images.registry.authorization import Authorization
-from flota.worker.images.registry.configuration import Endpoint
-from flota.worker.images.registry.connections import Body, Connections, Exchange, port
+from flota.worker.images.registry.configuration import HUB, HUB_SERVER, Endpoint
+from flota.worker.images.registry.connections import Body, Connections, Exchange
 from flota.worker.images.registry.failures import ConnectionFailed, Failures
+from flota.worker.images.registry.proxies import port
 from flota.worker.images.registry.trust import context
 
-_HUB, _HUB_SERVER = "docker.io", "registry-1.docker.io"
 _MOST_REDIRECTS = 10
-_MOST_ANSWERS = 3
+_MOST_ANSWERS = 4
 _LONGEST_REFUSAL = 64 << 10
 _LARGEST_TOKEN = 1 << 20
 _REDIRECTS = (301, 302, 303, 307, 308)
 # Redirects that keep method and body.
 _REPEATED = (307, 308)
 # Longest Retry-After that is respected, in seconds.
-_LONGEST_WAIT = 30.0
+_LONGEST_WAIT = 7 * 86_400.0
 # No transfer compression: digests are of the blob's own bytes.
 _HEADERS = {"Accept-Encoding": "identity", "User-Agent": "flota"}
 _TROUBLES = (OSError, http.client.HTTPException, ConnectionFailed)
+# Scheme, host and port.
+_Origin = tuple[str, str, int]
 
 
 class Answer:
@@ -73,6 +82,10 @@ class Answer:
             return len(data) <= largest
 
         await self.into(take)
+        # Some caches send what they have stored for another client, whatever the request accepts.
+        if self.header("Content-Encoding").lower() == "gzip" and len(data) <= largest:
+            with suppress(OSError, EOFError, zlib.error):
+                data[:] = gzip.GzipFile(fileobj=io.BytesIO(data)).read(largest + 1)
         if len(data) > largest:
             raise self._failures.other(f"a document of more than {largest >> 10} KiB")
         return bytes(data)
@@ -94,10 +107,12 @@ class Transport:
         self._endpoint = endpoint
         self._limit = limit
         self._threads = threads
-        self._base = ""
+        self._base = endpoint.url
         self._opening = asyncio.Lock()
         self._connections: Connections
-        self._authorization = Authorization(endpoint.path, credentials, failures, self._ask_for_token, scopes)
+        self._credentials = credentials
+        self._scopes = scopes
+        self._authorizations: dict[_Origin, Authorization] = {}
 
     async def __aenter__(self) -> "Transport":
         """Raises RegistryUnavailable (certificates that cannot be read)."""
@@ -111,17 +126,24 @@ class Transport:
         self._connections.close()
 
     def get(
-        self, path: str, headers: Mapping[str, str], *, also: Collection[int] = ()
+        self, path: str, headers: Mapping[str, str], *, also: Collection[int] = (), patience: float = 1
     ) -> AbstractAsyncContextManager[Answer]:
         """GET a path below v2/NAME/; see `request`."""
-        return self.request("GET", path, headers, also=also)
+        return self.request("GET", path, headers, also=also, patience=patience)
 
     @asynccontextmanager
     async def request(
-        self, method: str, path: str, headers: Mapping[str, str], body: Body = None, *, also: Collection[int] = ()
+        self,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: Body = None,
+        *,
+        also: Collection[int] = (),
+        patience: float = 1,
     ) -> AsyncIterator[Answer]:
         """Send a request to a path below v2/NAME/, or to a URL from an earlier response. Statuses from 400 on are
-        errors, except those in `also`.
+        errors, except those in `also`. The first byte of the content may take `patience` times the limit.
 
         Raises ImageNotFound (a manifest), PullRefused, RegistryUnavailable.
         """
@@ -129,17 +151,12 @@ class Transport:
         url = path if "://" in path else f"{base}/v2/{self._endpoint.path}/{path}"
         said = b""
         for _ in range(_MOST_ANSWERS):
-            used = await self._authorization.value()
-            async with self._following(method, url, headers, body, used, _origin(urlsplit(base))) as (
-                answer,
-                elsewhere,
-            ):
+            used = {origin: await one.value() for origin, one in list(self._authorizations.items())}
+            async with self._following(method, url, headers, body, used, patience) as answer:
                 if answer.status == 401:
-                    said = await self._refusal(answer)
-                    # A server we were redirected to gets no credentials, nor does a token server that it names.
-                    if not elsewhere and await self._authorization.answer(
-                        challenges.parse(answer.headers("WWW-Authenticate")), used
-                    ):
+                    said, origin = await self._refusal(answer), _origin(urlsplit(answer.url))
+                    asked = challenges.parse(answer.headers("WWW-Authenticate"))
+                    if asked and await (await self._authorization(origin)).answer(asked, used.get(origin, "")):
                         continue
                     raise self.failures.answer(401, said)
                 if answer.status >= 400 and answer.status not in also:
@@ -159,7 +176,7 @@ class Transport:
         """The registry's base URL; for an insecure one, HTTPS is tried before HTTP."""
         async with self._opening:
             if not self._base:
-                host = _HUB_SERVER if self._endpoint.host == _HUB else self._endpoint.host
+                host = HUB_SERVER if self._endpoint.host == HUB else self._endpoint.host
                 scheme = "https"
                 if self._endpoint.insecure:
                     try:
@@ -170,6 +187,26 @@ class Transport:
                 self._base = f"{scheme}://{host}"
             return self._base
 
+    async def _authorization(self, origin: _Origin) -> Authorization:
+        """For a server that asks for one. Only the registry gets the credentials; others get anonymous tokens."""
+        if origin not in self._authorizations:
+            is_registry = origin == _origin(urlsplit(self._base)) or await self._has_moved_to(origin)
+            known = self._credentials if is_registry else None
+            made = Authorization(self._endpoint.path, known, self.failures, self._ask_for_token, self._scopes)
+            self._authorizations.setdefault(origin, made)
+        return self._authorizations[origin]
+
+    async def _has_moved_to(self, origin: _Origin) -> bool:
+        """Whether the registry redirects its API as a whole to that server, and not from TLS to plain HTTP."""
+        if self._credentials is None or (origin[0] == "http" and self._base.startswith("https:")):
+            return False
+        with suppress(FlotaError):
+            async with self._following("GET", f"{self._base}/v2/", {}, None, {}) as answer:
+                await self._refusal(answer)
+                there = urlsplit(answer.url)
+                return _origin(there) == origin and there.path.rstrip("/").endswith("/v2")
+        return False
+
     @asynccontextmanager
     async def _following(
         self,
@@ -177,37 +214,48 @@ class Transport:
         url: str,
         headers: Mapping[str, str],
         body: Body,
-        authorization: str,
-        origin: tuple[str, str, int],
-    ) -> AsyncIterator[tuple[Answer, bool]]:
-        """Follow redirects: the final response, and whether it came from another origin than `origin`."""
+        authorizations: Mapping[_Origin, str],
+        patience: float = 1,
+        *,
+        secret_body: bool = False,
+    ) -> AsyncIterator[Answer]:
+        """Follow redirects: the final response. Each origin gets its own Authorization header, if it has one.
+
+        `secret_body`: only to the origins of `authorizations`.
+        """
         redirects = _REDIRECTS if method in ("GET", "HEAD") else _REPEATED
         for _ in range(_MOST_REDIRECTS):
             where = _split(url)
-            elsewhere = where is None or _origin(where) != origin
-            shown = {"Authorization": authorization} if authorization and not elsewhere else {}
-            async with self._request(method, url, {**headers, **shown}, body) as answer:
+            if secret_body and where is not None and _origin(where) not in authorizations:
+                raise self.failures.other(f"its server of tokens redirects the identity token to {where.hostname}")
+            authorization = authorizations.get(_origin(where), "") if where is not None else ""
+            shown = {"Authorization": authorization} if authorization else {}
+            async with self._request(method, url, {**headers, **shown}, body, patience) as answer:
                 location = answer.header("Location")
                 if answer.status not in redirects or not location:
-                    yield answer, elsewhere
+                    yield answer
                     return
                 await self._refusal(answer)
-            # Unchanged: it may be signed.
-            url = urljoin(url, location)
+            # Otherwise unchanged: it may be signed. Headers are decoded as Latin-1.
+            location = quote(location, safe=string.punctuation, encoding="latin-1", errors="replace")
+            try:
+                url = urljoin(url, location)
+            except ValueError:
+                url = location
         raise self.failures.other("it redirects without end")
 
     @asynccontextmanager
     async def _request(
-        self, method: str, url: str, headers: Mapping[str, str], body: Body = None
+        self, method: str, url: str, headers: Mapping[str, str], body: Body = None, patience: float = 1
     ) -> AsyncIterator[Answer]:
         """Raises RegistryUnavailable."""
         where = _split(url)
         if where is None:
             raise self.failures.other(f"it leads to {url[:200]!r}, which is no address of http or https")
         try:
-            exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body)
+            exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body, patience)
         except _TROUBLES as error:
-            raise self.failures.trouble(error) from None
+            raise self.failures.trouble(error, patience) from None
         try:
             yield Answer(exchange, url, self.failures)
         finally:
@@ -229,16 +277,27 @@ class Transport:
     async def _ask_for_token(
         self, realm: str, parameters: Mapping[str, str], headers: Mapping[str, str], posted: bool
     ) -> tuple[int, bytes]:
+        allowed = dict.fromkeys(_same_server(realm), headers.get("Authorization", ""))
         if posted:
-            more = {**headers, "Content-Type": "application/x-www-form-urlencoded"}
-            asking = self._request("POST", realm, more, urlencode(parameters).encode())
+            form = {"Content-Type": "application/x-www-form-urlencoded"}
+            asking = self._following("POST", realm, form, urlencode(parameters).encode(), allowed, secret_body=True)
         else:
             # A separate parameter for each scope.
             scopes = parameters.get("scope", "").split()
             asked = urlencode([("scope", one) for one in scopes] + [p for p in parameters.items() if p[0] != "scope"])
-            asking = self._request("GET", f"{realm}{'&' if '?' in realm else '?'}{asked}", headers)
+            asking = self._following("GET", f"{realm}{'&' if '?' in realm else '?'}{asked}", {}, None, allowed)
         async with asking as answer:
+            if answer.status == 429:
+                raise self.failures.answer(429, await self._refusal(answer), wait=_wait(answer))
             return answer.status, await answer.document(_LARGEST_TOKEN)
+
+
+def _same_server(url: str) -> list[_Origin]:
+    """The origin of a URL, and the one that a server of plain HTTP sends its clients to for TLS."""
+    found = _split(url)
+    if found is None:
+        return []
+    return [_origin(found), *([("https", found.hostname or "", 443)] if found.scheme == "http" else [])]
 
 
 def _split(url: str) -> SplitResult | None:
@@ -254,10 +313,14 @@ def _split(url: str) -> SplitResult | None:
     return found if usable and plain else None
 
 
-def _origin(url: SplitResult) -> tuple[str, str, int]:
+def _origin(url: SplitResult) -> _Origin:
     return url.scheme, url.hostname or "", port(url)
 
 
 def _wait(answer: Answer) -> float:
-    text = answer.header("Retry-After")
-    return min(float(text), _LONGEST_WAIT) if text.isascii() and text.isdigit() else 0.0
+    """The seconds that Retry-After gives, as a number or a date (RFC 9110, 10.2.3); 0 = none."""
+    text = answer.header("Retry-After").strip()
+    with suppress(ValueError, OverflowError):
+        seconds = float(text) if text.isdigit() else parsedate_to_datetime(text).timestamp() - time.time()
+        return max(0.0, min(seconds, _LONGEST_WAIT))
+    return 0.0

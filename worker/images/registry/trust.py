@@ -1,46 +1,79 @@
 """TLS settings for a registry: the system's certificate authorities, and certs.d for its host.
 
-/etc/containers/certs.d/HOST[:PORT]/*.crt        authorities, beside the system's
+/etc/containers/certs.d/HOST[:PORT]/*.crt        trusted certificates, beside the system's
 /etc/docker/certs.d/HOST[:PORT]/*.cert, *.key    client certificates
 """
 
 import os
 import ssl
+from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
-from flota.worker.images.errors import RegistryUnavailable
+import structlog
 
+from flota.worker.images.errors import RegistryUnavailable
+from flota.worker.images.registry.configuration import HUB, HUB_SERVER
+
+_log = structlog.get_logger("images")
 _PLACES = ("/etc/containers/certs.d", "/etc/docker/certs.d")
 
 
 def context(host: str, *, insecure: bool) -> ssl.SSLContext:
     """The TLS context for `host`; with `insecure`, any certificate passes. Blocks. Raises RegistryUnavailable."""
-    made = ssl.create_default_context()
-    # Many private registries have a bare self-signed certificate as their authority, which the strict check rejects.
-    made.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    files: list[Path] = []
     for directory in _directories(host):
-        if directory.is_dir():
-            _add(made, directory)
-            break
+        try:
+            files += sorted(directory.iterdir()) if directory.is_dir() else ()
+        except OSError as error:
+            raise RegistryUnavailable(f"images cannot be pulled: {directory}: {error}") from None
+    system = ssl.get_default_verify_paths()
+    versions = tuple(_version(str(one)) for one in (*files, system.cafile, system.capath) if one)
+    return _context(tuple(files), insecure, versions)
+
+
+# Reading the system's authorities takes a tenth of a second, and every start of a task may ask a registry.
+@lru_cache(maxsize=4)
+def _context(files: tuple[Path, ...], insecure: bool, versions: object) -> ssl.SSLContext:
     if insecure:
+        made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         made.check_hostname = False
         made.verify_mode = ssl.CERT_NONE
+    else:
+        made = ssl.create_default_context()
+    # Many private registries have a bare self-signed certificate as their authority, which the strict check rejects.
+    made.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # As in Docker, any certificate can be the trusted one: an issuing authority, or the server's own.
+    made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Of several client certificates the last one loaded counts.
+    for file in reversed(files):
+        try:
+            if file.suffix == ".crt":
+                _trust(made, file)
+            elif file.suffix == ".cert":
+                made.load_cert_chain(file, file.with_suffix(".key"), password="")
+        except OSError as error:
+            raise RegistryUnavailable(f"images cannot be pulled: {file}: {error}") from None
     return made
+
+
+def _trust(made: ssl.SSLContext, file: Path) -> None:
+    """A file without a certificate is skipped, as in Docker. Raises OSError."""
+    try:
+        made.load_verify_locations(file)
+    except ssl.SSLError as error:
+        _log.warning("skipping a file that has no certificate in PEM", file=str(file), reason=error.reason)
 
 
 def _directories(host: str) -> list[Path]:
     home = os.environ.get("HOME")
-    own = [Path(home, ".config/containers/certs.d", host)] if home else []
-    return [*own, *(Path(place, host) for place in _PLACES)]
+    places = [*([f"{home}/.config/containers/certs.d"] if home else []), *_PLACES]
+    return [Path(place, one) for place in places for one in ((HUB, HUB_SERVER) if host == HUB else (host,))]
 
 
-def _add(made: ssl.SSLContext, directory: Path) -> None:
-    file = directory
-    try:
-        for file in sorted(directory.iterdir()):
-            if file.suffix == ".crt":
-                made.load_verify_locations(file)
-            elif file.suffix == ".cert":
-                made.load_cert_chain(file, file.with_suffix(".key"))
-    except (OSError, ssl.SSLError) as error:
-        raise RegistryUnavailable(f"images cannot be pulled: {file}: {error}") from None
+def _version(path: str) -> object:
+    """Differs after the file has changed."""
+    with suppress(OSError):
+        status = os.stat(path)
+        return path, status.st_ino, status.st_ctime_ns, status.st_size
+    return None

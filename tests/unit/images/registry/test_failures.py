@@ -5,7 +5,7 @@ import json
 import pytest
 
 from flota.worker.images.errors import ImageNotFound, PullRefused, RegistryUnavailable
-from flota.worker.images.registry.failures import Failures, TemporaryFailure
+from flota.worker.images.registry.failures import Failures, TemporaryFailure, TooManyRequests
 
 
 def body(code: str, message: str, detail: object = None) -> bytes:
@@ -24,7 +24,7 @@ def body(code: str, message: str, detail: object = None) -> bytes:
         ),
         (403, b"", PullRefused, "status 403 (forbidden)"),
         (404, body("NAME_UNKNOWN", "no"), ImageNotFound, "no such image: web:1 (registry r.io has none of that name)"),
-        (429, b"", TemporaryFailure, "pulling web:1 from registry r.io failed: status 429 (too many requests)"),
+        (429, b"", TooManyRequests, "pulling web:1 from registry r.io failed: status 429 (too many requests)"),
         (503, b"<html>", TemporaryFailure, "pulling web:1 from registry r.io failed: status 503"),
         (
             500,

@@ -1,0 +1,68 @@
+"""A thousand deploys with `--build` on small disks: all succeed, and the last ones can be rolled back to."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from flota.cli.main import main
+from flota.lab import Lab
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+DEPLOYS = int(os.environ.get("FLOTA_DEPLOYS", "1000"))
+LAYER = 1 << 20
+COMPOSE = """services:
+  web: {image: "app:${TAG}", build: ., command: sleep 999, stop_grace_period: 0s}
+"""
+
+
+@contextmanager
+def small_disk(lab: Lab, name: str, size: str) -> Iterator[Path]:
+    """The node boots again, with its state on a disk of that size."""
+    disk = lab.nodes[name].disk / "flota"
+    lab.kill(name)
+    old = disk.rename(disk.with_name("old"))
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"mode=700,size={size}", "none", disk], check=True)
+    try:
+        subprocess.run(["cp", "-a", f"{old}/.", disk], check=True)
+        lab.start(name)
+        yield disk
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(7200)
+def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch, capfd) -> None:
+    lab = make_lab(1, 1)
+    m1 = lab.nodes["m1"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY data /\n")
+    (tmp_path / "compose.yml").write_text(COMPOSE)
+    with small_disk(lab, "m1", "100m") as disk, small_disk(lab, "w1", "60m"), Swarm(lab) as swarm:
+        wait_until(lambda: swarm.ready() == {"m1", "w1"}, "both nodes")
+        fullest = 0.0
+        for number in range(DEPLOYS):
+            (tmp_path / "data").write_bytes(os.urandom(LAYER))
+            # Most get a tag of their own, as from a commit's hash; the others take one from an earlier image.
+            monkeypatch.setenv("TAG", str(number) if number % 4 else "latest")
+            status = main(["-H", m1.host, "stack", "deploy", "--build", "-d", "-c", f"{tmp_path}/compose.yml", "shop"])
+            assert (status, number) == (0, number), capfd.readouterr().err
+            capfd.readouterr()
+            usage = shutil.disk_usage(disk)
+            fullest = max(fullest, usage.used / usage.total)
+
+        def runs(image: str) -> bool:
+            return [(task.spec.container.image.partition("@")[0], sum(swarm.running("shop_web").values()))
+                    for task in swarm.tasks("shop_web")] == [(image, 1)]  # fmt: skip
+
+        tags = [str(number) if number % 4 else "latest" for number in (DEPLOYS - 1, DEPLOYS - 2)]
+        wait_until(lambda: runs(f"app:{tags[0]}"), "the last version")
+        m1.flota("service", "rollback", "-d", "shop_web")
+        wait_until(lambda: runs(f"app:{tags[1]}"), "the one before")
+    assert fullest < 0.95
