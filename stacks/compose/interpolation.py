@@ -16,6 +16,8 @@ _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _OPERATOR = re.compile(r":?[-?+]")
 _MAX_DEPTH = 40
 _MAX_LENGTH = 1 << 20
+# A password's hash in a default stays whole, as in `docker stack deploy`, which expands nothing there.
+_HASH = re.compile(r"(?<!\$)\$(?:2[aby]|apr1|[156])\$(?!\$)")
 
 
 class BadTemplate(ValueError):
@@ -89,6 +91,8 @@ class Variables:
         match operator[0][-1]:
             case "+":
                 return self._expand(word, place, depth + 1) if there else ""
+            case "-" if not there and _HASH.search(word) and "${" not in word:
+                return word
             case "-":
                 return (value or "") if there else self._expand(word, place, depth + 1)
         if not there:
