@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from flota.cli.failures import BadFlag
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.cli.swarm_options import cluster_options, set_cluster_spec, unlock_words
@@ -15,6 +15,11 @@ from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
     from flota.v1.specs_pb2 import RequiredSignature
+
+_OF_LEVEL_4 = {
+    "trusted_proxies": "--trusted-proxy", "acme_eab_secret": "--acme-eab-secret", "acme_profile": "--acme-profile",
+    "lost_after": "--lost-after", "volume_on_loss": "--volume-on-loss", "require_signature": "--require-signature",
+}  # fmt: skip
 
 
 @click.command(
@@ -73,6 +78,7 @@ async def update(session: Session, /, **flags: Any) -> None:
 
     async def once() -> None:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        _check_level(cluster.feature_level, flags)
         set_cluster_spec(cluster.spec, flags)
         if flags["dashboard"] is not None:
             cluster.spec.dashboard.port = flags["dashboard"]
@@ -92,6 +98,16 @@ async def update(session: Session, /, **flags: Any) -> None:
     if flags["autolock"]:
         key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
         click.echo(unlock_words(key))
+
+
+def _check_level(level: int, flags: dict[str, Any]) -> None:
+    """A leader of an earlier release would store these settings, and ignore them. Raises CommandFailed."""
+    for name, flag in _OF_LEVEL_4.items():
+        if level < 4 and any(flags[name] or ()):
+            raise CommandFailed(
+                f"{flag} needs feature level 4, and the swarm has {level}: upgrade flota on all managers; "
+                "the level rises ten minutes after the last"
+            )
 
 
 def _required(text: str) -> RequiredSignature:

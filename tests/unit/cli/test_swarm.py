@@ -226,3 +226,14 @@ def test_ca_prints_the_root_certificate(swarm: Daemon, flota: Flota) -> None:
     stored = swarm.cluster.store.cluster
     assert stored is not None
     assert flota("swarm", "ca").out == stored.root_ca.certificate.decode()
+
+
+@pytest.mark.parametrize("flag", ["--trusted-proxy=10.0.0.0/8", "--acme-eab-secret=eab", "--acme-profile=shortlived"])
+def test_no_setting_is_sent_that_an_earlier_leader_would_ignore(swarm: Daemon, flota: Flota, flag: str) -> None:
+    name = flag.partition("=")[0]
+    swarm.set_level(3)
+    done = flota("swarm", "update", flag)
+    assert done.status == 1
+    assert done.err.startswith(f"flota: {name} needs feature level 4, and the swarm has 3")
+    swarm.set_level(4)
+    assert flota("swarm", "update", flag).status == 0
