@@ -38,6 +38,8 @@ from josepy.util import ComparableRSAKey
 
 # Seconds for the server to validate the host, and again to sign; and for one request.
 _LIMIT, _REQUEST_LIMIT = 120, 30
+# Seconds before the last look at a validation.
+_LAST_WAIT = 15.0
 _NONCE_ATTEMPTS = 5
 _PEM = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
 _BUSY = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
@@ -46,6 +48,10 @@ Job = dict[str, Any]
 
 class Unfit(Exception):
     """The settings do not suit the server."""
+
+
+class Pending(Exception):
+    """The server is still validating the host."""
 
 
 class Replacement(messages.NewOrder):
@@ -179,19 +185,22 @@ def validate(
 ) -> None:
     """Have the server validate the challenge, again if it offers a retry after a failure (RFC 8555, 8.2).
 
-    Returns when it has come to a result, good or bad. Raises TimeoutError.
+    Returns when it has come to a result, good or bad. Raises Pending.
     """
     acme.answer_challenge(challenge, response)
-    end = time.monotonic() + _LIMIT
-    while time.monotonic() + (wait := network.retry_after or 1.0) < end:
-        time.sleep(wait)
+    end, is_last = time.monotonic() + _LIMIT, False
+    while not is_last:
+        # A server that asks for a longer wait than other hosts can afford is usually done much sooner: look once.
+        wait = network.retry_after or 1.0
+        is_last = time.monotonic() + wait >= end
+        time.sleep(min(wait, _LAST_WAIT) if is_last else wait)
         authorization, _ = acme.poll(authorization)
         if authorization.body.status != messages.STATUS_PENDING:
             return
-        now = next(one for one in authorization.body.challenges if one.uri == challenge.uri)
-        if now.error is not None:
+        problem = next(one.error for one in authorization.body.challenges if one.uri == challenge.uri)
+        if problem is not None and not is_last:
             acme.answer_challenge(challenge, response)
-    raise TimeoutError(f"the server has not come to a result within {_LIMIT} s")
+    raise Pending("the server has not come to a result" + (f": {explained(problem)}" if problem is not None else ""))
 
 
 def fetch(acme: client.ClientV2, network: Network, job: Job) -> None:
@@ -263,7 +272,7 @@ def explained(error: Exception) -> str:
         return f"the server looked at the host and did not find what it asked for: {'; '.join(found)}"
     if isinstance(error, errors.IssuanceError):
         return explained(error.error)
-    if isinstance(error, Unfit):
+    if isinstance(error, Unfit | Pending):
         return str(error)
     if isinstance(error, messages.Error):
         return error.detail or error.description or str(error)
@@ -299,7 +308,8 @@ def work(job: Job, network: Network) -> None:
             fetch(acme, network, job)
     except Exception as error:  # noqa: BLE001 - it is the answer
         # In a good response the header is about polling, and no reason to order again so soon.
-        retry_after = network.retry_after if network.status >= HTTPStatus.BAD_REQUEST else 0.0
+        is_long = isinstance(error, Pending) and network.retry_after > _LIMIT
+        retry_after = network.retry_after if is_long or network.status >= HTTPStatus.BAD_REQUEST else 0.0
         # A rate limit on an order may be that of one domain.
         for_all = bool(retry_after) and (not is_ordering or network.status == HTTPStatus.SERVICE_UNAVAILABLE)
         say(error=" ".join(explained(error).split())[:500], retry_after=retry_after, for_all=for_all)

@@ -23,8 +23,8 @@ _CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
 # Seconds for an order, for any other job, for nodes to know what to answer, and for one node's answer.
 _ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
 _LONGEST_LINE = 1 << 20
-# Seconds in which a process that was replaced accepts its last connection.
-_MOMENT = 0.5
+# A replaced HAProxy, which lacks the answer, shares the port for a moment: a node must be right so often in a row.
+_IN_A_ROW, _INTERVAL = 6, 0.1
 Message = dict[str, Any]
 
 
@@ -176,28 +176,32 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
         and not node.description.door_trouble
         and node_fits(constraints, node)
     }
+
+    async def watch(address: str) -> None:
+        right = 0
+        while right < _IN_A_ROW:
+            await asyncio.sleep(_INTERVAL)
+            right = right + 1 if (await _ask(address, host, path)).endswith(answer) else 0
+        del silent[address]
+
     with suppress(TimeoutError):
         async with asyncio.timeout(_SPREAD):
-            while silent:
-                said = await asyncio.gather(*(_ask(address, host, path) for address in silent))
-                right = [address for address, one in zip(silent, said, strict=True) if one.endswith(answer)]
-                for address in right:
-                    del silent[address]
-                if silent:
-                    await asyncio.sleep(0.1)
-    await asyncio.sleep(_MOMENT)
+            await asyncio.gather(*map(watch, list(silent)))
     if silent:
         _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(silent.values()))
 
 
 async def _ask(address: str, host: str, path: str) -> str:
-    """What a node answers at port 80."""
+    """What a node answers at port 80; empty if that is too long for the answer to a challenge."""
     try:
         async with asyncio.timeout(_ANSWER):
             reader, writer = await asyncio.open_connection(address, 80)
             try:
                 writer.write(f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode())
-                return (await reader.read(4096)).decode(errors="replace").strip()
+                await reader.readexactly(4096)
+                return ""
+            except asyncio.IncompleteReadError as whole:
+                return whole.partial.decode(errors="replace").strip()
             finally:
                 writer.close()
     except (OSError, TimeoutError):
