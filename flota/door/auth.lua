@@ -38,22 +38,28 @@ local function url_of(txn)
     return (txn.f:req_fhdr("x-forwarded-proto") or "http") .. "://" .. host_of(txn) .. (txn.f:pathq() or "/")
 end
 
-local function question(txn, settings, headers)
+local function escaped_url(txn)
+    return (url_of(txn):gsub("[^%w._~-]", function(one) return ("%%%02X"):format(one:byte()) end))
+end
+
+-- With `page`, the request for that path of the service, as Traefik's middleware `errors` sends it.
+local function question(txn, settings, headers, page)
     local method, uri, host = txn.f:method(), txn.f:pathq() or "/", host_of(txn)
     local own = {
         ["x-forwarded-method"] = method, ["x-forwarded-host"] = host, ["x-forwarded-uri"] = uri, ["x-original-method"] = method,
-        ["x-original-url"] = url_of(txn),
+        ["x-original-url"] = url_of(txn), ["x-forwarded-prefix"] = txn:get_var("txn.prefix"),
     }
     local lines = {
-        (settings.keep_method and method or "GET") .. " " .. settings.target[1] .. " HTTP/1.1",
-        "host: " .. settings.host[1], "connection: close", "x-flota-backend: " .. settings.backend[1],
+        (settings.keep_method and not page and method or "GET") .. " " .. (page or settings.target[1]) .. " HTTP/1.1",
+        "host: " .. (page and host or settings.host[1]), "connection: close", "x-flota-backend: " .. settings.backend[1],
     }
     for name, value in pairs(own) do
         lines[#lines + 1] = name .. ": " .. value
     end
+    local given = not page and settings.given
     for name, values in pairs(headers) do
-        local is_forged = name:gsub("_", "-"):match("^x%-forwarded%-") or name:gsub("_", "-"):match("^x%-original%-")
-        if FORWARDED[name] or (not HOP_BY_HOP[name] and not is_forged and (not settings.given or has(settings.given, name))) then
+        local is_forged = name:match("^x%Wforwarded%W") or name:match("^x%Woriginal%W")
+        if FORWARDED[name] or (not HOP_BY_HOP[name] and not is_forged and (not given or has(given, name))) then
             for index = 0, #values do
                 lines[#lines + 1] = name .. ": " .. values[index]
             end
@@ -102,14 +108,18 @@ local function read_body(socket, headers, room)
     end
 end
 
-local function refusal(txn, socket, settings, status, headers)
-    local reply = txn:reply()
-    if status == 401 and settings.sign_in then
-        reply:set_status(302)
-        local back = url_of(txn):gsub("[^%w._~-]", function(one) return ("%%%02X"):format(one:byte()) end)
-        reply:add_header("location", (settings.sign_in[1]:gsub("{url}", function() return back end)))
-        return reply
+-- The socket, for the body and for the caller to close; and the status and headers if the service has answered.
+local function ask(request)
+    local socket = core.tcp()
+    socket:settimeout(SECONDS)
+    if socket:connect(SOCKET) and socket:send(request) then
+        return socket, read_head(socket)
     end
+    return socket
+end
+
+local function passed_on(txn, socket, status, headers)
+    local reply = txn:reply()
     local room = LARGEST
     for _, header in ipairs(headers) do
         room = room - #header[1] - #header[2] - 16
@@ -125,10 +135,28 @@ local function refusal(txn, socket, settings, status, headers)
     return reply
 end
 
+local function refusal(txn, socket, settings, sent, status, headers)
+    if status == 401 and settings.sign_in then
+        local reply = txn:reply()
+        reply:set_status(302)
+        reply:add_header("location", (settings.sign_in[1]:gsub("{(%a+)}", { url = escaped_url(txn) })))
+        return reply
+    end
+    local shown = settings["status_" .. status]
+    if not shown then
+        return passed_on(txn, socket, status, headers)
+    end
+    local page = settings.page[1]:gsub("{(%a+)}", { url = escaped_url(txn), status = shown[1], originalStatus = status })
+    local other, answered, said = ask(question(txn, settings, sent, page))
+    local reply = answered and passed_on(txn, other, tonumber(shown[1]), said)
+    other:close()
+    return reply or passed_on(txn, socket, status, headers)
+end
+
 local function admit(txn, settings, sent, headers)
-    -- What the visitor says under these names never reaches the program, to which _ and - may be the same.
+    -- What the visitor says under these names never reaches the program, to which -, _ and . may be the same.
     for name in pairs(sent) do
-        if has(settings.taken, name) or has(settings.taken, (name:gsub("_", "-"))) then
+        if has(settings.removed, (name:gsub("%W", "-"))) then
             txn.http:req_del_header(name)
         end
     end
@@ -148,13 +176,8 @@ end
 
 core.register_action("auth", { "http-req" }, function(txn, key)
     local settings, sent = SETTINGS[key], txn.http:req_get_headers()
-    local socket = core.tcp()
-    socket:settimeout(SECONDS)
-    local status, headers
-    if socket:connect(SOCKET) and socket:send(question(txn, settings, sent)) then
-        status, headers = read_head(socket)
-    end
-    local reply = status and status >= 300 and refusal(txn, socket, settings, status, headers)
+    local socket, status, headers = ask(question(txn, settings, sent))
+    local reply = status and status >= 300 and refusal(txn, socket, settings, sent, status, headers)
     socket:close()
     if reply then
         txn:done(reply)

@@ -31,7 +31,9 @@ _RECEIVED, _ADDED = 15360, 1024
 _SPARE, _PAGE_HEADERS = 256, 512
 _SERVER_OPTIONS = {HttpRoute.PROTOCOL_H2C: " proto h2", HttpRoute.PROTOCOL_HTTPS: " ssl verify none"}
 # Traefik removes them from requests, so programs behind it believe them.
-_FORGED = ("Prefix", "Uri", "Method", "Server")
+_FORGED = "x-forwarded-(prefix|uri|method|server|scheme|tls-.*)|x-scheme"
+# Other spellings of these and of the frontend's own, such as X_Forwarded_For.
+_MISSPELLED = "(?=.*[^a-z0-9-])x[^a-z0-9](forwarded[^a-z0-9].*|real[^a-z0-9]ip|scheme)"
 _HEAD = """\
 # Written by flota; changes are lost.
 global
@@ -182,8 +184,7 @@ def _backend(name: str, target: Target, covered: bool, steps: Steps, files: File
         said = page or 'content-type text/plain string "down for maintenance\\n"'
         lines.append(f"http-request return status 503 {said} hdr Retry-After 300")
     if route.HasField("router"):
-        lines += [f"http-request del-header X-Forwarded-{header}" for header in _FORGED]
-        lines.append("http-request del-header X-Forwarded-Tls- -m beg")
+        lines.append(f"http-request del-header '^({_FORGED}|{_MISSPELLED})$' -m reg")
     if target.sleep_after:
         lines.append("http-request set-var(txn.asked) pathq")
     lines += steps.lines(resolution.steps)

@@ -7,16 +7,16 @@ abstract socket, with the client's address in the PROXY protocol:
     names               with routes by server name: those go to their tasks, or to `clear`, which ends TLS first
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from flota.door import access_log
 from flota.door.files import Files, digest
 from flota.door.lookup import Lookup
 from flota.door.model import State, Target
 from flota.door.steps import clients
-from flota.v1.front_door import BY_SERVER_NAME
+from flota.v1.front_door import BY_SERVER_NAME, MOST_FORWARDED
 from flota.v1.route_order import resolution_of, router_order
-from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.routes_pb2 import HttpRoute, RouteStep
 
 # The frontend through which auth.lua reaches a backend. A replaced process keeps its own.
 ASKING = "ask"
@@ -61,6 +61,8 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
         # The next request must not use this connection: a replaced process would answer it.
         reply = f'return status 200 content-type text/plain hdr Connection close lf-string "%[{answer}]"'
         lines.append(f"http-request {reply} if {{ {answer} -m found }}")
+    if state.trusted_proxies and any(one.HasField("forwarded") for one in _steps(web.values())):
+        lines += _entries(clients(state.trusted_proxies, files))
     lines += _forwarded(state.trusted_proxies, files) + Lookup(web, files).lines()
     return text + section("frontend door", [*lines, "use_backend %[var(txn.route)]", "default_backend nobody"])
 
@@ -76,6 +78,18 @@ def asking(files: Files) -> str:
             "use_backend %[var(txn.route)] if { var(txn.route) -m beg auth- }",
         ],
     )
+
+
+def _steps(targets: Iterable[Target]) -> Iterator[RouteStep]:
+    return (step for target in targets for step in target.route.resolution.steps)
+
+
+def _entries(trusted: str) -> list[str]:
+    """Keep what a trusted proxy says in X-Forwarded-For for allow lists with a strategy of their own (steps.py)."""
+    return [
+        f"http-request set-var(txn.entry{n}) req.hdr_ip(x-forwarded-for,-{n}) if {trusted}"
+        for n in range(1, MOST_FORWARDED + 1)
+    ]
 
 
 def _forwarded(trusted_proxies: Collection[str], files: Files) -> list[str]:

@@ -5,12 +5,14 @@ Values go into files (files.py). Only numbers, and names that managers have rest
 """
 
 import ipaddress
-from collections.abc import Iterable, Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from flota.door.files import Files, decidable, digest, limited
 from flota.door.lookup import DOT_SEGMENT
-from flota.v1.route_patterns import literal, replacement_parts, translate
+from flota.v1.front_door import MOST_FORWARDED, MOST_MATCHES
+from flota.v1.route_patterns import Pattern, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
 
 # As the frontend has set it: by the connection, or by a trusted proxy's word.
@@ -55,6 +57,8 @@ class Steps:
 
     def _request_rules(self, index: int, step: RouteStep) -> Iterable[str]:
         match step.WhichOneof("kind"):
+            case "allow" if step.HasField("forwarded"):
+                return self._allow_forwarded(step.allow.values, step.forwarded)
             case "allow":
                 return [f"deny deny_status 403 unless {clients(step.allow.values, self._files)}"]
             case "hosts":
@@ -83,11 +87,26 @@ class Steps:
             case "headers":
                 secure = [f"{rule} if {{ ssl_fc }}" for rule in self._headers(step.headers.secure_response, 1)]
                 self._responses.append(self._headers(step.headers.response, 1) + secure)
-                return self._headers(step.headers.request, 0)
+                # Only of middlewares: the search for other spellings costs every request.
+                spellings = map(without_header, sorted(step.headers.request) if step.name else ())
+                return [*spellings, *self._headers(step.headers.request, 0)]
             case "cors":
                 return self._cors(step.cors)
         # A step of a later release.
         return ["deny deny_status 403"]
+
+    def _allow_forwarded(self, networks: Sequence[str], strategy: RouteStep.Forwarded) -> Iterator[str]:
+        """The frontend has set `txn.entryN`, unless that entry is missing or no address: then nobody is admitted."""
+        numbers = [strategy.depth] if strategy.depth else range(1, MOST_FORWARDED + 1)
+        yield "unset-var(txn.allowed)"
+        yield f"set-var(txn.depth) int({numbers[0]})"
+        for number in numbers:
+            entry, is_next = f"var(txn.entry{number}) -m ip", f"{{ var(txn.depth) -m int {number} }}"
+            if strategy.excluded:
+                excluded = clients(strategy.excluded, self._files, entry)
+                yield f"set-var(txn.depth) int({number + 1}) if {is_next} {excluded}"
+            yield f"set-var(txn.allowed) bool(1) if {is_next} {clients(networks, self._files, entry)}"
+        yield "deny deny_status 403 unless { var(txn.allowed) -m found }"
 
     def _password(self, step: RouteStep.Password) -> Iterator[str]:
         users = {user: hash for user, _, hash in (one.partition(":") for one in step.users)}
@@ -114,8 +133,7 @@ class Steps:
             yield "sc-set-gpt0(1) 1"
         if step.user_header:
             self.added[0] += 256
-            # To many programs _ and - are the same.
-            yield f"del-header {step.user_header.replace('-', '_')}"
+            yield without_header(step.user_header)
             yield f"set-header {step.user_header} %[http_auth_user]"
         if step.remove_header:
             yield "del-header Authorization"
@@ -128,9 +146,12 @@ class Steps:
             "target": [(url.path or "/") + (f"?{url.query}" if url.query else "")],
             "given": [name.lower() for name in step.request_headers],
             "taken": [name.lower() for name in step.response_headers],
+            "removed": [name.lower().replace("_", "-") for name in step.response_headers],
             "cookies": step.cookies,
             "sign_in": [step.sign_in] if step.sign_in else [],
             "keep_method": ["yes"] if step.keep_method else [],
+            "page": [step.page] if step.page else [],
+            **{f"status_{status}": [str(shown)] for status, shown in sorted(step.page_statuses.items())},
         }
         self.added = [size + _AUTH_BYTES for size in self.added]
         self._responses.append(["lua.auth_cookies if { var(txn.cookies) -m found }"])
@@ -149,14 +170,37 @@ class Steps:
         pattern = translate(step.pattern)
         parts = replacement_parts(pattern, step.replacement)
         value = "".join(literal(part) if isinstance(part, str) else f"\\{part + 1}" for part in parts)
-        entry = {limited(f"^(.*?){pattern.text}(.*)$"): f"{before}\\1{value}\\{len(pattern.groups) + 2}"}
         yield f"deny deny_status 400 unless {{ {sample} -m reg -f {self._files.lines([decidable(step.pattern)])} }}"
-        if not step.pattern.startswith("^") or "|" in step.pattern:
-            # Traefik would replace a second match, too: refuse the request rather than lead it elsewhere.
-            twice = limited(f"^(?>.*?{pattern.text})(?=.).*?(?!^){pattern.text}")
-            yield f"deny deny_status 400 if {{ {sample} -m reg -f {self._files.lines([twice])} }}"
         yield "unset-var(txn.new)"
-        yield f"set-var(txn.new) {sample},map_regm({self._files.map(entry)})"
+        if step.pattern.startswith("^") and "|" not in step.pattern:
+            entry = {limited(f"^(.*?){pattern.text}(.*)$"): f"{before}\\1{value}\\{len(pattern.groups) + 2}"}
+            yield f"set-var(txn.new) {sample},map_regm({self._files.map(entry)})"
+        else:
+            yield from self._each_replaced(sample, pattern, f"\\1{value}", before)
+
+    def _each_replaced(self, sample: str, pattern: Pattern, value: str, before: str) -> Iterator[str]:
+        """A map replaces one match. `txn.rest` is the text after it, behind the character that ends it.
+
+        Word boundaries and `^` need that character. As in Go, an empty match right after another one does not count.
+        """
+        count, first, later = len(pattern.groups), pattern.text, f"(?>{pattern.text})(?<!^.)"
+        tail, rest = "(?<=(.))(.*)$", f"\\{count + 1}\\{count + 2}"
+        first_piece = self._files.map({limited(f"^(.*?){first}"): f"{before}{value}"})
+        # An empty match at the beginning has no character before its end.
+        first_rest = {limited(f"^(?>.*?{first}){tail}"): rest, limited(f"^{first}(.*)$"): f"/\\{count + 1}"}
+        later_piece = self._files.map({limited(f"^.(.*?){later}"): value})
+        later_rest = self._files.map({limited(f"^..*?{later}{tail}"): rest})
+        matches_again = f"{{ var(txn.rest),map_regm({later_rest}) -m found }}"
+        matched, more = "{ var(txn.new) -m found }", "{ var(txn.more) -m found }"
+        yield f"set-var(txn.new) {sample},map_regm({first_piece})"
+        yield f"set-var(txn.rest) {sample},map_regm({self._files.map(first_rest)}) if {matched}"
+        yield "unset-var(txn.more)"
+        yield f"set-var(txn.more) bool(1) if {matched} {matches_again}"
+        for _ in range(MOST_MATCHES - 1):
+            yield f"set-var-fmt(txn.new) %[var(txn.new)]%[var(txn.rest),map_regm({later_piece})] if {more}"
+            yield f"set-var(txn.rest) var(txn.rest),map_regm({later_rest}) if {more}"
+        yield f"deny deny_status 400 if {more} {matches_again}"
+        yield f"set-var-fmt(txn.new) %[var(txn.new)]%[var(txn.rest),regsub(^.,)] if {matched}"
 
     def _redirect(self, step: RouteStep.Replace) -> Iterator[str]:
         yield "set-var-fmt(txn.url) %[req.fhdr(x-forwarded-proto)]://%[req.fhdr(host)]%[pathq]"
@@ -182,7 +226,8 @@ class Steps:
         self.added[0] += max(map(len, patterns)) // 2
         yield "unset-var(txn.new)"
         yield f"set-var(txn.new) path,map_regm({rests})"
-        yield f"set-header X-Forwarded-Prefix %[path,map_regm({prefixes})] if {{ var(txn.new) -m found }}"
+        yield f"set-var(txn.prefix) path,map_regm({prefixes})"
+        yield "set-header X-Forwarded-Prefix %[var(txn.prefix)] if { var(txn.new) -m found }"
         yield from _set_path()
 
     def _headers(self, headers: Mapping[str, str], direction: int) -> list[str]:
@@ -206,15 +251,20 @@ class Steps:
         yield f"return status 200{said} hdr Vary Origin hdr {origin} %[var(txn.origin)] if {preflight}"
 
 
+def without_header(name: str) -> str:
+    """A rule that removes a request's header in all spellings: to PHP and others `-`, `_` and `.` are the same."""
+    return f"del-header '^{re.sub('[-_]', '[^a-z0-9]', name.lower())}$' -m reg"
+
+
 def auth_backend(step: RouteStep.Auth) -> str:
     """The name of the backend with the tasks that are asked."""
     return f"auth-{step.service_id}-{step.port}-{step.protocol}"
 
 
-def clients(networks: Iterable[str], files: Files) -> str:
-    """A condition: the client is in one of the networks."""
+def clients(networks: Iterable[str], files: Files, address: str = "src") -> str:
+    """A condition: the client, or another address, is in one of the networks."""
     normal = (str(ipaddress.ip_network(network.partition("%")[0], strict=False)) for network in networks)
-    return f"{{ src -f {files.lines(normal)} }}"
+    return f"{{ {address} -f {files.lines(normal)} }}"
 
 
 def _to_https(step: RouteStep) -> Iterator[str]:

@@ -13,6 +13,7 @@ from flota.specs.routing.catalog import can_be_asked
 from flota.specs.rules.routes import route_key
 from flota.specs.syntax.traefik import is_enabled, sections, traefik_labels
 from flota.v1.front_door import BY_SERVER_NAME, place_of
+from flota.v1.objects_pb2 import Service
 from flota.v1.route_order import normal_path, rank
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
@@ -89,23 +90,34 @@ def check_guards(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Ser
                 raise not_own(caller, f"the {word} {annotations.name}", stack_of(annotations), advice)
 
 
-def check_middlewares(tx: Transaction, caller: Caller, spec: ServiceSpec, before: ServiceSpec | None) -> None:
-    """A newly named middleware is not one that only other stacks define, unless shared. Raises PermissionDenied."""
-    kept = set(_named_middlewares(before)) if before is not None else set()
-    new = set(_named_middlewares(spec)) - kept - _defined_middlewares(spec)
-    if not new:
-        return
-    others = (one.spec for one in tx.services if one.spec.annotations.name != spec.annotations.name)
-    defined = [(one.annotations, _defined_middlewares(one)) for one in others if is_enabled(traefik_labels(one))]
-    for name in sorted(new):
-        found = [annotations for annotations, names in defined if name in names]
-        if found and all(stack_of(one) and not may_use(caller, one) for one in found):
-            what = f"the middleware {name} (service {found[0].name})"
-            raise not_own(caller, what, stack_of(found[0]), sharing_advice(caller))
+def limit_names(caller: Caller, service: Service, stored: Service | None) -> None:
+    """Record the caller's stacks for what the new spec names anew (Service.name_limits).
+
+    What a name stands for changes whenever services come and go, so managers apply the limit when they resolve routes.
+    """
+    names, limits = _names(service.spec), service.name_limits
+    before = _names(stored.spec) if stored is not None else set()
+    for name in names - before:
+        if caller.stacks:
+            limits[name] = ",".join(sorted(caller.stacks))
+        else:
+            limits.pop(name, None)
+    # A failed update goes back to an earlier spec without a caller.
+    reachable = names | before | (_names(stored.previous_spec) if stored is not None else set())
+    for name in set(limits) - reachable:
+        del limits[name]
 
 
-def _defined_middlewares(spec: ServiceSpec) -> set[str]:
-    return {name for kind in ("http", "tcp") for name in sections(traefik_labels(spec), kind, "middlewares")}
+def _names(spec: ServiceSpec) -> set[str]:
+    """What the service names and does not define itself."""
+    labels = traefik_labels(spec)
+    defined = {name for kind in ("http", "tcp") for name in sections(labels, kind, "middlewares") if is_enabled(labels)}
+    pages = (options.get("errors.service") for options in sections(labels, "http", "middlewares").values())
+    return {
+        *(f"middleware {name}" for name in set(_named_middlewares(spec)) - defined),
+        *(f"{word} {name}" for word, name in _guards(spec)),
+        *(f"pages {name}" for name in pages if name),
+    }
 
 
 def _named_middlewares(spec: ServiceSpec) -> Iterator[str]:
@@ -140,13 +152,16 @@ def _user_list(tx: Transaction, stack: str, name: str) -> list[Annotations]:
 
 
 def _asked(tx: Transaction, spec: ServiceSpec, host: str) -> list[Annotations]:
-    """Services that `host` may stand for (Catalog.locate) and that nobody has offered for forward auth."""
+    """Services that `host` stands for (Catalog.service_called) and that nobody has offered for forward auth.
+
+    Not those of other stacks with this alias: the stack's own service of that name may be deployed next.
+    """
     specs = [spec, *(one.spec for one in tx.services if one.spec.annotations.name != spec.annotations.name)]
     reachable, stack = list(filter(can_be_asked, specs)), stack_of(spec.annotations)
     found = (
         [one for one in reachable if stack_of(one.annotations) == stack and host in _aliases(one)]
         or [one for one in reachable if one.annotations.name.lower() == host]
-        or [one for one in reachable if host in _aliases(one) or any(host == route.host for route in one.routes)]
+        or [one for one in reachable if any(host == route.host for route in one.routes)]
     )
     return [one.annotations for one in found if not any(route.auth_only for route in one.routes)]
 

@@ -39,7 +39,6 @@ def check_service_change(tx: Transaction, caller: Caller, spec: ServiceSpec, bef
         volume_rights.check_mounts(tx, caller, spec, before)
         route_rights.check_routes(tx, caller, spec, before)
         route_rights.check_guards(tx, caller, spec, before)
-        route_rights.check_middlewares(tx, caller, spec, before)
         traffic_rights.check_aliases(tx, caller, spec, before)
 
 

@@ -4,6 +4,7 @@ from collections.abc import Hashable
 
 from flota.manager.access.fields import first_difference
 from flota.manager.access.permissions import adopt, check_stack, stack_of
+from flota.manager.access.route_rights import limit_names
 from flota.manager.access.service_rights import check_service_change, may_change_service
 from flota.manager.access.traffic_rights import check_cluster_stays_reachable
 from flota.manager.access.volume_rights import label_new_volumes
@@ -273,6 +274,7 @@ def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | N
     check_known_to_all(tx, spec)
     check_ports_free(tx, service.id, spec)
     check_routes_free(tx, service.id, spec)
+    limit_names(op.caller_in(tx), service, stored)
 
 
 def _shared_names(spec: ServiceSpec) -> set[Hashable]:

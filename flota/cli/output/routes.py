@@ -22,7 +22,7 @@ from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutes
 from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.route_order import GUARDS, LIMITS, normal_path
-from flota.v1.route_patterns import replace_first, translate
+from flota.v1.route_patterns import replace_all, translate
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition, RouteStep
 
 _WORDS = {
@@ -160,7 +160,11 @@ def _walk(request: Request, route: HttpRoute) -> Iterator[tuple[str, str]]:
         url = f"{'https' if request.secure else 'http'}://{request.host}{path}{query}"
         if step.WhichOneof("kind") in GUARDS | LIMITS:
             yield "Guard", _guard(step) + (f" ({step.name})" if step.name else "")
-        if step.HasField("allow") and not _may_pass(request.client, step.allow.values):
+        if (
+            step.HasField("allow")
+            and not step.HasField("forwarded")
+            and not _may_pass(request.client, step.allow.values)
+        ):
             yield "Answer", "403, the client is not allowed"
             return
         if step.HasField("to_https") and not request.secure:
@@ -168,12 +172,12 @@ def _walk(request: Request, route: HttpRoute) -> Iterator[tuple[str, str]]:
             return
         if (
             step.HasField("redirect")
-            and (new := replace_first(step.redirect.pattern, step.redirect.replacement, url)) != url
+            and (new := replace_all(step.redirect.pattern, step.redirect.replacement, url)) != url
         ):
             yield "Answer", f"a redirect to {new}"
             return
         if step.HasField("rewrite"):
-            path = "/" + replace_first(step.rewrite.pattern, step.rewrite.replacement, path).lstrip("/")
+            path = "/" + replace_all(step.rewrite.pattern, step.rewrite.replacement, path).lstrip("/")
         if found := next(filter(None, (re.match(translate(one).text, path) for one in step.strip.values)), None):
             path = "/" + path[found.end() :].lstrip("/")
     if route.protocol not in BY_SERVER_NAME:
@@ -186,6 +190,8 @@ def _may_pass(client: str, networks: Iterable[str]) -> bool:
 
 def _guard(step: RouteStep) -> str:
     match step.WhichOneof("kind"):
+        case "allow" if step.HasField("forwarded"):
+            return f"only clients in {', '.join(step.allow.values)}, by X-Forwarded-For of a trusted proxy"
         case "allow":
             return f"only clients in {', '.join(step.allow.values) or 'no network'}"
         case "password":

@@ -5,9 +5,10 @@ It follows the store object by object. Each setter returns whether routes may ha
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from flota.specs.errors import BadValue, SpecError
@@ -21,6 +22,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations
 
 T = TypeVar("T")
+_URL = re.compile(r"https?://(?:tasks\.)?([^/:\s]+)")
 
 
 @dataclass(frozen=True)
@@ -31,12 +33,34 @@ class Source:
     name: str
     stack: str
     shared_with: frozenset[str]
+    # Of a service: Service.name_limits.
+    limits: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, id: str, annotations: Annotations) -> Source:
         """From an object's name and labels."""
         shared = frozenset(one.strip() for one in annotations.labels.get(SHARED, "").split(",") if one.strip())
         return cls(id, annotations.name, annotations.labels.get(STACK, ""), shared)
+
+    @classmethod
+    def of_service(cls, service: Service) -> Source:
+        """With the limits of what it names."""
+        return replace(cls.of(service.id, service.spec.annotations), limits=dict(service.name_limits))
+
+
+@dataclass(frozen=True)
+class Scope:
+    """Where a name is written: the stack to which it refers first, and Service.name_limits."""
+
+    stack: str
+    limits: Mapping[str, str] = field(default_factory=dict)
+
+    def reaches(self, kind: str, name: str, source: Source) -> bool:
+        """Whether the user who wrote the name may use `source`."""
+        if (limit := self.limits.get(f"{kind} {name}")) is None:
+            return True
+        stacks = limit.split(",")
+        return source.stack in stacks or not source.shared_with.isdisjoint(("*", *stacks))
 
 
 @dataclass(frozen=True)
@@ -55,14 +79,18 @@ class _Reachable:
     aliases: frozenset[str]
     # Its routes for HTTP and HTTPS, by their hosts.
     routes: Mapping[str, list[HttpRoute]]
+    # It has the route @auth, which offers it to all stacks.
+    is_offered: bool
+    # What its labels call its services.
+    labelled: frozenset[str]
 
 
 @dataclass(frozen=True)
 class Definition:
-    """The options of a middleware, an entry point or TLS, and the stack to which names in them refer first."""
+    """The options of a middleware, an entry point or TLS, and the scope of the names in them."""
 
     options: Mapping[str, str]
-    stack: str
+    scope: Scope
 
 
 class Catalog:
@@ -103,7 +131,7 @@ class Catalog:
         """A removed service has only its id."""
         spec, labels = service.spec, traefik_labels(service.spec)
         kinds = {kind: found for kind in ("http", "tcp") if (found := sections(labels, kind, "middlewares"))}
-        defined = _Definitions(Source.of(service.id, spec.annotations), kinds) if kinds and is_enabled(labels) else None
+        defined = _Definitions(Source.of_service(service), kinds) if kinds and is_enabled(labels) else None
         changed = _put(self._labels, service.id, defined)
         return _put(self._proxies, service.id, spec.annotations.name if takes_labels(spec) else None) or changed
 
@@ -118,7 +146,10 @@ class Catalog:
         for route in spec.routes:
             if route.host and route.protocol not in BY_SERVER_NAME:
                 hosts.setdefault(route.host, []).append(route)
-        return _put(self._reachable, service.id, _Reachable(Source.of(service.id, spec.annotations), aliases, hosts))
+        is_offered = any(route.auth_only for route in spec.routes)
+        labelled = frozenset(sections(traefik_labels(spec), "http", "services"))
+        reachable = _Reachable(Source.of_service(service), aliases, hosts, is_offered, labelled)
+        return _put(self._reachable, service.id, reachable)
 
     def set_thing(self, thing: Secret | Config, removed: bool) -> bool:
         """Take over a list of users or a file of middlewares."""
@@ -149,62 +180,88 @@ class Catalog:
         found = [one for one in self._files.values() if name in one.kinds.get(kind, ())]
         usable = [one for one in found if self._may_use(user, one.source)]
         best = max(usable, key=lambda one: (one.source.stack == user.stack, one.age, one.source.name), default=None)
-        return Definition(best.kinds[kind][name], best.source.stack) if best is not None else None
+        return Definition(best.kinds[kind][name], Scope(best.source.stack)) if best is not None else None
 
     def entry_points(self, user: Source) -> list[str]:
         """The names of those that configs define."""
         usable = (one for one in self._files.values() if self._may_use(user, one.source))
         return sorted({name for one in usable for name in one.kinds.get("entry point", ())})
 
-    def in_labels(self, user: Source, kind: str, name: str) -> Definition:
+    def in_labels(self, user: Source, kind: str, name: str, scope: Scope) -> Definition:
         """A middleware: the service's own, or else its stack's, or else the swarm's. Raises BadValue."""
         own = self._labels.get(user.id)
         if own is not None and name in own.kinds.get(kind, ()):
-            return Definition(own.kinds[kind][name], user.stack)
+            return Definition(own.kinds[kind][name], Scope(user.stack, user.limits))
         found = [one for one in self._labels.values() if name in one.kinds.get(kind, ())]
-        usable = [one for one in found if self._may_use(user, one.source)]
+        # Services of no stack offer their middlewares to all.
+        offered = [one for one in found if not one.source.stack or scope.reaches("middleware", name, one.source)]
+        usable = [one for one in offered if self._may_use(user, one.source)]
         nearest = [one for one in usable if user.stack and one.source.stack == user.stack] or usable
         if not nearest:
-            hint = f"its service is another team's, and lacks the label {SHARED}"
+            hint = f"its service is another team's, and lacks the label {SHARED}={user.stack or '*'}"
             raise BadValue(name, hint if found else "no service has this middleware in its labels")
         options = nearest[0].kinds[kind][name]
         if any(one.kinds[kind][name] != options for one in nearest):
             services = ", ".join(sorted(one.source.name for one in nearest)[:5])
             raise BadValue(name, f"the services {services} define this middleware differently")
         stacks = {one.source.stack for one in nearest}
-        return Definition(options, stacks.pop() if len(stacks) == 1 else "")
+        limits = {key: limit for one in sorted(nearest, key=_name) for key, limit in one.source.limits.items()}
+        return Definition(options, Scope(stacks.pop() if len(stacks) == 1 else "", limits))
 
-    def users_secret(self, user: Source, name: str, stack: str) -> str:
-        """The secret that stands for a file of users with this name in a middleware of `stack`. Raises BadValue."""
-        usable = {one.name for one in self._users.values() if self._may_use(user, one)}
-        for candidate in (f"{stack}_{name}", name):
+    def users_secret(self, user: Source, name: str, scope: Scope) -> str:
+        """The secret that stands for a file of users with this name in a middleware. Raises BadValue."""
+        there = (one for one in self._users.values() if scope.reaches("secret", name, one))
+        usable = {one.name for one in there if self._may_use(user, one)}
+        for candidate in (f"{scope.stack}_{name}", name):
             if candidate in usable:
                 return candidate
         raise BadValue(name, f"usersFile needs a secret of this name with the label {PURPOSE}={USERS}")
 
-    def service_called(self, user: Source, name: str, stack: str) -> Source | None:
-        """The service that can be asked under this name, as `stack` means it. Raises BadValue if there are several."""
-        there = [one for one in self._reachable.values() if self._may_use(user, one.source)]
+    def _may_ask(self, user: Source, name: str, scope: Scope, one: _Reachable) -> bool:
+        return (one.is_offered or scope.reaches("service", name, one.source)) and self._may_use(user, one.source)
+
+    def service_called(self, user: Source, name: str, scope: Scope) -> Source | None:
+        """The service that can be asked under this name. Raises BadValue if there are several."""
+        there, stack = [one for one in self._reachable.values() if self._may_ask(user, name, scope, one)], scope.stack
         found = [one for one in there if one.source.stack == stack and name in one.aliases] or [
             one for one in there if one.source.name.lower() == name
         ]
         # If its own service is only out of reach, a stack does not mean another one's.
         if not found and f"{stack}_{name}".lower() not in self._names.values():
-            found = [one for one in there if name in one.aliases and one.source.id != user.id]
+            called = [one for one in there if name in one.aliases]
+            # Some login services stand behind their own guard, which a config of no stack may define.
+            found = [one for one in called if one.source.id != user.id] or ([] if stack else called)
         if len(found) > 1:
             raise BadValue(name, f"it stands for the services {', '.join(sorted(one.source.name for one in found))}")
         return found[0].source if found else None
 
-    def routes_at(self, user: Source, host: str) -> list[tuple[Source, HttpRoute]]:
+    def routes_at(self, user: Source, host: str, scope: Scope) -> list[tuple[Source, HttpRoute]]:
         """The routes for just this host of the services that can be asked."""
-        there = (one for one in self._reachable.values() if host in one.routes and self._may_use(user, one.source))
+        there = (
+            one for one in self._reachable.values() if host in one.routes and self._may_ask(user, host, scope, one)
+        )
         return [(one.source, route) for one in there for route in one.routes[host]]
+
+    def has_pages(self, user: Source, service_id: str, reference: str, scope: Scope) -> bool:
+        """Whether `reference`, the service of an `errors` middleware, is this one, and its pages may be shown."""
+        one, (name, _, provider) = self._reachable[service_id], reference.partition("@")
+        if not scope.reaches("pages", reference, one.source):
+            return False
+        if provider != "file" and name in one.labelled:
+            return True
+        defined = self.in_file(user, "service", name) if provider in ("", "file") else None
+        url = _URL.match(defined.options.get("loadbalancer.servers", "")) if defined is not None else None
+        return url is not None and url[1].lower() in (one.source.name.lower(), *one.aliases, *one.routes)
 
 
 def can_be_asked(spec: ServiceSpec) -> bool:
     """Whether the front door reaches the service for forward auth: it is on the ingress network, and never sleeps."""
     is_attached = bool(spec.routes) or any(not port.publish_mode for port in spec.endpoint.ports)
     return is_attached and not spec.HasField("sleep_after")
+
+
+def _name(defined: _Definitions) -> str:
+    return defined.source.name
 
 
 def _put(table: dict[str, T], key: str, value: T | None) -> bool:

@@ -21,13 +21,13 @@ _MOST_VALUES, _DEEPEST = 5000, 12
 SEPARATOR = "\n"
 _SECTIONS = {
     "http": ("http", "middlewares"), "tcp": ("tcp", "middlewares"), "tls": ("tls", "options"),
-    "entry point": ("entrypoints",),
+    "entry point": ("entrypoints",), "service": ("http", "services"),
 }  # fmt: skip
 
 
 @dataclass(frozen=True)
 class Definitions:
-    """Kind (`http` or `tcp` for middlewares, `tls`, `entry point`) → what is defined."""
+    """Kind (`http` or `tcp` for middlewares, `tls`, `entry point`, `service`) → what is defined."""
 
     kinds: dict[str, Sections] = field(default_factory=dict)
 
@@ -45,7 +45,7 @@ def read_file(data: bytes) -> Definitions:
             if len(path) > len(start) and tuple(key.lower() for key in path[: len(start)]) == start:
                 name, *option = path[len(start) :]
                 found.setdefault(kind, {}).setdefault(name, {})[".".join(option).lower()] = value
-    if not found:
+    if not found.keys() - {"service"}:
         raise SpecError("data", "the file has none of http.middlewares, tcp.middlewares, tls.options and entryPoints")
     return Definitions(found)
 
@@ -83,7 +83,9 @@ def _values(node: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ..
 
 
 def _text(value: object) -> str:
-    """An empty mapping switches its option on."""
+    """An empty mapping switches its option on. A server of a service is its URL."""
+    if isinstance(value, dict) and isinstance(url := value.get("url"), str):
+        return url
     if isinstance(value, dict | list):
         return "true"
     return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value).strip()

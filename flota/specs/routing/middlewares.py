@@ -8,12 +8,14 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 
 from flota.specs.errors import BadValue
 from flota.specs.routing.definitions import SEPARATOR
 from flota.specs.rules import routes as rules
 from flota.specs.syntax.traefik import is_true, split_list
 from flota.specs.syntax.units import parse_duration
+from flota.v1.front_door import MOST_FORWARDED
 from flota.v1.route_order import normal_escapes
 from flota.v1.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
@@ -37,6 +39,7 @@ _FLAG_HEADERS = {
     "accesscontrolallowcredentials": ("Access-Control-Allow-Credentials", "true"),
 }  # fmt: skip
 _MOST_PREFIXES = 50
+_STATUS = re.compile("[2-5][0-9][0-9]")
 
 
 class Options:
@@ -82,13 +85,47 @@ class Options:
         """A mapping."""
         return {one[len(key) + 1 :]: self.left.pop(one) for one in list(self.left) if one.startswith(f"{key}.")}
 
-    def client_strategy(self, key: str) -> None:
-        """The front door finds the client behind trusted proxies by itself. Raises BadValue if there are none."""
-        strategy = self.below(key)
-        if other := strategy.keys() - {"depth", "excludedips"}:
-            raise BadValue(f"{key}.{min(other)}", "this option is not supported")
-        if set(strategy.values()) - {"0", ""} and not self._behind_proxy:
+    def client_strategy(self, key: str) -> RouteStep.Forwarded | None:
+        """An ipStrategy; None if the client is the one that the front door has found. Raises ValueError."""
+        depth, excluded = self.number(f"{key}.depth", MOST_FORWARDED), _networks(self.items(f"{key}.excludedips"))
+        if not depth and not excluded:
+            return None
+        if not self._behind_proxy:
             raise BadValue(key, "it needs `flota swarm update --trusted-proxy`")
+        return RouteStep.Forwarded(depth=depth, excluded=[] if depth else excluded)
+
+
+@dataclass(frozen=True)
+class ErrorPages:
+    """An `errors` middleware. `statuses`: those that it replaces → what the visitor gets."""
+
+    service: str
+    path: str
+    statuses: Mapping[int, int]
+
+
+def error_pages(options: Options) -> ErrorPages | None:
+    """None if it cannot be read: it keeps nobody out, so its route stays open."""
+    path = "/" + options.text("query").removeprefix("/")
+    statuses = {status: status for text in options.items("status")[:50] for status in _statuses(text)}
+    for text, new in options.below("statusrewrites").items():
+        statuses |= {status: int(new) for status in _statuses(text) if status in statuses and _STATUS.fullmatch(new)}
+    is_readable = statuses and len(path) <= LONGEST and re.fullmatch("[!-~]+", path)
+    return ErrorPages(options.text("service"), path, statuses) if is_readable else None
+
+
+def _statuses(text: str) -> range:
+    """Those of `401` or `400-599` that refuse a request."""
+    first, _, last = text.partition("-")
+    if not _STATUS.fullmatch(first) or not _STATUS.fullmatch(last or first):
+        return range(0)
+    return range(max(int(first), 300), int(last or first) + 1)
+
+
+def _networks(texts: list[str]) -> list[str]:
+    networks = [str(ipaddress.ip_network(one, strict=False)) for one in texts]
+    rules.check_networks("", "networks", networks)
+    return networks
 
 
 def steps_of(options: Options, ignored: list[str]) -> list[RouteStep]:
@@ -108,10 +145,8 @@ def steps_of(options: Options, ignored: list[str]) -> list[RouteStep]:
 
 
 def _allow(options: Options) -> Iterator[RouteStep]:
-    networks = [str(ipaddress.ip_network(one, strict=False)) for one in options.items("sourcerange", needed=True)]
-    rules.check_networks("", "sourceRange", networks)
-    options.client_strategy("ipstrategy")
-    yield RouteStep(allow=RouteStep.Texts(values=networks))
+    networks = _networks(options.items("sourcerange", needed=True))
+    yield RouteStep(allow=RouteStep.Texts(values=networks), forwarded=options.client_strategy("ipstrategy"))
 
 
 def _password(options: Options) -> Iterator[RouteStep]:

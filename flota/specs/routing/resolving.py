@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
 from flota.specs.errors import BadValue
-from flota.specs.routing.catalog import Catalog, Source
+from flota.specs.routing.catalog import Catalog, Scope, Source
 from flota.specs.routing.matching import Request, has_regex, route_for
-from flota.specs.routing.middlewares import Options, steps_of
+from flota.specs.routing.middlewares import ErrorPages, Options, error_pages, steps_of
 from flota.specs.rules.routes import header_bytes
 from flota.specs.syntax.traefik import is_true, left_to, routes_of_labels
 from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, MOST_HEADER_BYTES, PURPOSE, USUAL_PORT, title_of
@@ -30,7 +30,7 @@ _NO_FILE = f"no config with the label {PURPOSE}={MIDDLEWARES} defines it"
 
 def resolve(service: Service, catalog: Catalog) -> list[HttpRoute]:
     """Copies of the routes that the front door answers."""
-    source = Source.of(service.id, service.spec.annotations)
+    source = Source.of_service(service)
     routes = []
     for stored in service.spec.routes:
         if stored.HasField("router") and catalog.proxy:
@@ -61,7 +61,7 @@ def label_warnings(service: Service, routes: Sequence[HttpRoute], catalog: Catal
     # Earlier releases dropped some guards when they made routes of labels.
     lines = []
     for labelled in found.routes:
-        _Resolver(labelled, Source.of(service.id, service.spec.annotations), catalog).run()
+        _Resolver(labelled, Source.of_service(service), catalog).run()
         instead = route_for(Request(True, labelled.host, normal_path(labelled.path or "/")), routes)
         if is_guarded(labelled) and instead is not None and not is_guarded(instead):
             lines.append(
@@ -84,8 +84,11 @@ class _Resolver:
         self._result: Resolution = route.resolution
         self._kind = "tcp" if route.protocol in BY_SERVER_NAME else "http"
         self._seen = 0
-        # A step's name → the stack that defines its middleware.
-        self._stacks: dict[str, str] = {}
+        self._scope = Scope(source.stack, source.limits)
+        # A step's position → the scope of its middleware.
+        self._scopes: dict[int, Scope] = {}
+        # Each `errors` middleware, and the number of steps before it.
+        self._errors: list[tuple[str, ErrorPages, Scope, int]] = []
 
     def run(self, locate: bool = True) -> None:
         """Without `locate` it stays open where the steps with `auth` lead."""
@@ -95,23 +98,38 @@ class _Resolver:
             if route.HasField("router"):
                 self._router()
             result.steps.extend(own_steps(route))
-            for step in result.steps:
-                if step.HasField("auth") and locate:
-                    self._locate(step.auth, self._stacks.get(step.name, self._source.stack))
+            if locate:
+                for index, step in enumerate(result.steps):
+                    if step.HasField("auth"):
+                        self._locate(step.auth, self._scopes.get(index, self._scope))
+                self._add_pages()
             self._check_size()
         except BadValue as error:
             result.closed = str(error)
             del result.steps[:]
 
-    def _locate(self, auth: RouteStep.Auth, stack: str) -> None:
-        """Fill in where the URL leads: to a service by its name in `stack`, or by its route. Raises BadValue."""
+    def _add_pages(self) -> None:
+        """Of `errors` only this is honoured: a login service's own page replaces its refusals."""
+        for reference, pages, scope, position in self._errors:
+            asking = (step.auth for step in self._result.steps[position:] if step.HasField("auth"))
+            own = [one for one in asking if self._catalog.has_pages(self._source, one.service_id, pages.service, scope)]
+            for auth in own:
+                auth.page = pages.path
+                auth.page_statuses.clear()
+                auth.page_statuses.update(pages.statuses)
+            if not own or pages.statuses.keys() - {401, 402, 403}:
+                what = "only replaces refusals of forwardAuth" if own else "has no meaning here"
+                self._result.notes.append(f"middleware {reference}: errors {what}")
+
+    def _locate(self, auth: RouteStep.Auth, scope: Scope) -> None:
+        """Fill in where the URL leads: to a service by its name, or by its route. Raises BadValue."""
         url = urlsplit(auth.url)
         host, secure = url.hostname or "", url.scheme == "https"
-        if named := self._catalog.service_called(self._source, host.removeprefix("tasks."), stack):
+        if named := self._catalog.service_called(self._source, host.removeprefix("tasks."), scope):
             auth.service_id, auth.port = named.id, url.port or (443 if secure else USUAL_PORT)
             auth.protocol = HttpRoute.PROTOCOL_HTTPS if secure else HttpRoute.PROTOCOL_HTTP
             return
-        source, route = self._route_to(Request(secure, host, normal_path(url.path or "/"), url.query))
+        source, route = self._route_to(Request(secure, host, normal_path(url.path or "/"), url.query), scope)
         steps = route.resolution.steps
         # Many programs answer 200 for any path, which would admit everybody.
         if (source.id == self._source.id and not route.path) or any(one.auth.url == auth.url for one in steps):
@@ -121,10 +139,10 @@ class _Resolver:
             raise BadValue(auth.url, f"its route is closed or changes the path: write http://{source.name}:PORT/PATH")
         auth.service_id, auth.port, auth.protocol = source.id, route.port or USUAL_PORT, route.protocol
 
-    def _route_to(self, request: Request) -> tuple[Source, HttpRoute]:
+    def _route_to(self, request: Request, scope: Scope) -> tuple[Source, HttpRoute]:
         """The resolved route that a request would take, and its service. Raises BadValue."""
         found = []
-        for source, stored in self._catalog.routes_at(self._source, request.host):
+        for source, stored in self._catalog.routes_at(self._source, request.host, scope):
             # Users' expressions may take any time, which a manager does not have.
             if request.path.startswith(normal_path(stored.path)) and not has_regex(stored):
                 route = HttpRoute.FromString(stored.SerializeToString())
@@ -151,13 +169,17 @@ class _Resolver:
             inherited = {said["http.tls.options"] for said in entries if said.get("http.tls.options")}
             for reference in [router.tls_options] if router.tls_options else sorted(inherited) or [""]:
                 self._tls_options(reference)
+        tls_steps = len(self._result.steps)
         if self._result.http and any(key.startswith("http.redirections.") for said in entries for key in said):
             self._result.steps.add(to_https=True)
         first = [one for said in entries for one in said.get("http.middlewares", "").replace(",", " ").split()]
-        for reference in (*dict.fromkeys(first), *router.middlewares):
-            self._middleware(reference, "", 0)
-        if self._kind == "tcp" and any(not step.HasField("allow") for step in self._result.steps):
-            raise _Closed("a TCP router can only have ipAllowList")
+        for reference in dict.fromkeys(first):
+            self._middleware(reference, "", Scope(self._source.stack), 0)
+        for reference in router.middlewares:
+            self._middleware(reference, "", self._scope, 0)
+        is_for_tcp = (one.HasField("allow") and not one.HasField("forwarded") for one in self._result.steps[tls_steps:])
+        if self._kind == "tcp" and not all(is_for_tcp):
+            raise _Closed("a TCP router can only have ipAllowList, without ipStrategy")
 
     def _in_file(self, kind: str, name: str) -> Mapping[str, str] | None:
         found = self._catalog.in_file(self._source, kind, name)
@@ -207,7 +229,7 @@ class _Resolver:
         if ignored := sorted(options.keys() - {"", "minversion", "snistrict", "clientauth.clientauthtype"}):
             self._result.notes.append(f"TLS options {name}: {', '.join(ignored)} has no meaning here")
 
-    def _middleware(self, reference: str, provider: str, depth: int) -> None:
+    def _middleware(self, reference: str, provider: str, scope: Scope, depth: int) -> None:
         """Add a middleware's steps. A name without a provider is of the same one as the chain that has it."""
         self._seen += 1
         if depth > _DEEPEST_CHAIN or self._seen > _MOST_STEPS:
@@ -221,27 +243,31 @@ class _Resolver:
         if provider == "file":
             found = self._catalog.in_file(self._source, self._kind, name)
         elif provider in ("", "docker", "swarm"):
-            found = self._catalog.in_labels(self._source, self._kind, name)
+            found = self._catalog.in_labels(self._source, self._kind, name, scope)
         else:
             raise BadValue(reference, "middlewares come from labels, or from a config (@file)")
         if found is None:
             raise BadValue(f"{name}@file", _NO_FILE)
         ignored: list[str] = []
-        self._stacks[reference] = found.stack
         try:
             options = Options(found.options, bool(self._catalog.trusted_proxies))
             chained = options.items("middlewares", needed=True) if options.kind == "chain" else []
+            if options.kind == "errors" and (pages := error_pages(options)):
+                self._errors.append((reference, pages, found.scope, len(self._result.steps)))
+                return
             steps = [] if chained else steps_of(options, ignored)
             for step in steps:
                 step.name = reference
                 if file := step.password.users_secret:
-                    step.password.users_secret = self._catalog.users_secret(self._source, file, found.stack)
+                    step.password.users_secret = self._catalog.users_secret(self._source, file, found.scope)
         except ValueError as error:
             raise _Closed(f"middleware {reference}: {error}") from None
-        self._result.steps.extend(steps)
+        for step in steps:
+            self._scopes[len(self._result.steps)] = found.scope
+            self._result.steps.append(step)
         self._result.notes.extend(f"middleware {reference}: {option} has no meaning here" for option in ignored)
         for inner in chained:
-            self._middleware(inner, provider, depth + 1)
+            self._middleware(inner, provider, found.scope, depth + 1)
 
 
 class _Closed(BadValue):

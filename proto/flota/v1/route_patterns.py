@@ -78,15 +78,18 @@ def replacement_parts(pattern: Pattern, replacement: str) -> list[str | int]:
     return [*parts, replacement[at:]]
 
 
-def replace_first(source: str, replacement: str, text: str) -> str:
+def replace_all(source: str, replacement: str, text: str) -> str:
     """The text as the front door changes it. Raises BadPattern."""
     pattern = translate(source)
-    parts = replacement_parts(pattern, replacement)
-
-    def expand(found: re.Match[str]) -> str:
-        return "".join(part if isinstance(part, str) else found[part] or "" for part in parts)
-
-    return re.sub(pattern.text, expand, text, count=1)
+    parts, compiled = replacement_parts(pattern, replacement), re.compile(pattern.text)
+    changed, end, at = "", 0, 0
+    while at <= len(text) and (found := compiled.search(text, at)):
+        # As in Go, an empty match right after another one does not count.
+        if found.end() > end or not at:
+            changed += text[end : found.start()]
+            changed += "".join(part if isinstance(part, str) else found[part] or "" for part in parts)
+        end, at = found.end(), found.end() + (not found[0])
+    return changed + text[end:]
 
 
 @dataclass

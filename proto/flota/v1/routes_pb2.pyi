@@ -447,6 +447,26 @@ class RouteStep(_message.Message):
 
         DESCRIPTOR: _descriptor.Descriptor
 
+        @_typing.final
+        class PageStatusesEntry(_message.Message):
+            DESCRIPTOR: _descriptor.Descriptor
+
+            KEY_FIELD_NUMBER: _builtins.int
+            VALUE_FIELD_NUMBER: _builtins.int
+            key: _builtins.int
+            value: _builtins.int
+            def __init__(
+                self,
+                *,
+                key: _builtins.int = ...,
+                value: _builtins.int = ...,
+            ) -> None: ...
+            _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+            def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+            _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+            def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+            def WhichOneof(self, oneof_group: _Never) -> None: ...
+
         URL_FIELD_NUMBER: _builtins.int
         SERVICE_ID_FIELD_NUMBER: _builtins.int
         PORT_FIELD_NUMBER: _builtins.int
@@ -456,6 +476,8 @@ class RouteStep(_message.Message):
         COOKIES_FIELD_NUMBER: _builtins.int
         SIGN_IN_FIELD_NUMBER: _builtins.int
         KEEP_METHOD_FIELD_NUMBER: _builtins.int
+        PAGE_FIELD_NUMBER: _builtins.int
+        PAGE_STATUSES_FIELD_NUMBER: _builtins.int
         url: _builtins.str
         service_id: _builtins.str
         """Where the URL leads."""
@@ -463,6 +485,8 @@ class RouteStep(_message.Message):
         protocol: Global___HttpRoute.Protocol.ValueType
         sign_in: _builtins.str
         keep_method: _builtins.bool
+        page: _builtins.str
+        """A path of that service, whose answer replaces some refusals. {status}, {originalStatus} and {url} are filled in."""
         @_builtins.property
         def response_headers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Headers of its answer that replace those of the request; a name that ends in * is a prefix."""
@@ -474,6 +498,10 @@ class RouteStep(_message.Message):
         @_builtins.property
         def cookies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Cookies of its answer that the visitor gets with the program's answer."""
+
+        @_builtins.property
+        def page_statuses(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+            """Statuses of those refusals → the status that the visitor gets."""
 
         def __init__(
             self,
@@ -487,10 +515,36 @@ class RouteStep(_message.Message):
             cookies: _abc.Iterable[_builtins.str] | None = ...,
             sign_in: _builtins.str = ...,
             keep_method: _builtins.bool = ...,
+            page: _builtins.str = ...,
+            page_statuses: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["cookies", b"cookies", "keep_method", b"keep_method", "port", b"port", "protocol", b"protocol", "request_headers", b"request_headers", "response_headers", b"response_headers", "service_id", b"service_id", "sign_in", b"sign_in", "url", b"url"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["cookies", b"cookies", "keep_method", b"keep_method", "page", b"page", "page_statuses", b"page_statuses", "port", b"port", "protocol", b"protocol", "request_headers", b"request_headers", "response_headers", b"response_headers", "service_id", b"service_id", "sign_in", b"sign_in", "url", b"url"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Forwarded(_message.Message):
+        """Which entry of X-Forwarded-For counts as the client, from the right. A request of no trusted proxy has none."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        DEPTH_FIELD_NUMBER: _builtins.int
+        EXCLUDED_FIELD_NUMBER: _builtins.int
+        depth: _builtins.int
+        """That at this position; 0 = the first that is in none of the networks `excluded`."""
+        @_builtins.property
+        def excluded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+        def __init__(
+            self,
+            *,
+            depth: _builtins.int = ...,
+            excluded: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["depth", b"depth", "excluded", b"excluded"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -542,7 +596,7 @@ class RouteStep(_message.Message):
 
     @_typing.final
     class Replace(_message.Message):
-        """The first match of a regular expression (RE2) is replaced; $1 and ${name} are its groups."""
+        """The matches of a regular expression (RE2) are replaced; $1 and ${name} are its groups."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -720,6 +774,7 @@ class RouteStep(_message.Message):
     CORS_FIELD_NUMBER: _builtins.int
     COMPRESS_FIELD_NUMBER: _builtins.int
     MODERN_TLS_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The middleware's name, if it is one."""
     max_body_bytes: _builtins.int
@@ -759,6 +814,10 @@ class RouteStep(_message.Message):
     def headers(self) -> Global___RouteStep.Headers: ...
     @_builtins.property
     def cors(self) -> Global___RouteStep.Cors: ...
+    @_builtins.property
+    def forwarded(self) -> Global___RouteStep.Forwarded:
+        """With `allow`: whose address is tested, if not that of the client that the front door has found."""
+
     def __init__(
         self,
         *,
@@ -778,10 +837,11 @@ class RouteStep(_message.Message):
         cors: Global___RouteStep.Cors | None = ...,
         compress: _builtins.bool = ...,
         modern_tls: _builtins.bool = ...,
+        forwarded: Global___RouteStep.Forwarded | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "auth", b"auth", "compress", b"compress", "cors", b"cors", "headers", b"headers", "hosts", b"hosts", "kind", b"kind", "max_body_bytes", b"max_body_bytes", "max_in_flight", b"max_in_flight", "modern_tls", b"modern_tls", "password", b"password", "rate", b"rate", "redirect", b"redirect", "rewrite", b"rewrite", "strip", b"strip", "to_https", b"to_https"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "auth", b"auth", "compress", b"compress", "cors", b"cors", "forwarded", b"forwarded", "headers", b"headers", "hosts", b"hosts", "kind", b"kind", "max_body_bytes", b"max_body_bytes", "max_in_flight", b"max_in_flight", "modern_tls", b"modern_tls", "password", b"password", "rate", b"rate", "redirect", b"redirect", "rewrite", b"rewrite", "strip", b"strip", "to_https", b"to_https"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "auth", b"auth", "compress", b"compress", "cors", b"cors", "headers", b"headers", "hosts", b"hosts", "kind", b"kind", "max_body_bytes", b"max_body_bytes", "max_in_flight", b"max_in_flight", "modern_tls", b"modern_tls", "name", b"name", "password", b"password", "rate", b"rate", "redirect", b"redirect", "rewrite", b"rewrite", "strip", b"strip", "to_https", b"to_https"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow", b"allow", "auth", b"auth", "compress", b"compress", "cors", b"cors", "forwarded", b"forwarded", "headers", b"headers", "hosts", b"hosts", "kind", b"kind", "max_body_bytes", b"max_body_bytes", "max_in_flight", b"max_in_flight", "modern_tls", b"modern_tls", "name", b"name", "password", b"password", "rate", b"rate", "redirect", b"redirect", "rewrite", b"rewrite", "strip", b"strip", "to_https", b"to_https"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["allow", "password", "auth", "rate", "max_body_bytes", "max_in_flight", "hosts", "to_https", "redirect", "rewrite", "strip", "headers", "cors", "compress", "modern_tls"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015

@@ -13,7 +13,13 @@ _PATHS = ("/", "/admin", "/admin/", "/admin/users", "/api", "/api/v2", "/a", "/p
 _ENDINGS = ("", "", "", "/", "/x", "x", ".php", "/admin", "/a/b.png")
 _CLIENTS = ("127.0.0.1", "127.0.0.2", "127.0.1.1")
 _NETWORKS = ("127.0.0.1", "127.0.0.0/24", "127.0.1.7/24", "10.0.0.0/8,127.0.0.2/32")
-_ENTRY_POINTS = ("", "", "", "web", "websecure", "websecure", "web,websecure")
+_ENTRY_POINTS = (*("", "", "", "web", "websecure", "websecure", "web,websecure") * 3, "vpn", "vpn,web", "websecure,vpn")
+# By their names in the file. No visitor has a certificate.
+TLS_OPTIONS = {
+    "usual": {"minVersion": "VersionTLS12"},
+    "modern": {"minVersion": "VersionTLS13"},
+    "devices": {"clientAuth": {"clientAuthType": "RequireAnyClientCert"}},
+}
 
 
 @dataclass
@@ -71,6 +77,8 @@ class _Maker:
             options[random.choice(("entrypoints", "entryPoints"))] = entry_points
         if random.random() < 0.25:
             options["tls"] = random.choice(("true", "true", "false"))
+        elif random.random() < 0.12:
+            options["tls.options"] = f"{random.choice(list(TLS_OPTIONS))}@file"
         chosen = random.sample(middlewares, min(len(middlewares), random.choice((0, 1, 1, 2, 3))))
         if random.random() < 0.02:
             chosen.append("missing@file")
@@ -117,6 +125,8 @@ class _Maker:
             {"addprefix.prefix": path},
             {"replacepath.path": path},
             {"replacepathregex.regex": "^/(?P<first>[a-z]+)/(.*)", "replacepathregex.replacement": "/x$2-${first}"},
+            {"replacepathregex.regex": r"(m|p)(i|u)|v2\b", "replacepathregex.replacement": "$2$1"},
+            {"redirectregex.regex": "/(admin|api)", "redirectregex.replacement": "/new-$1"},
             {"headers.customrequestheaders.Remote-User": random.choice(("", '50% it\'s "me" #1'))},
             {"compress": "true"},
         ]
@@ -146,6 +156,7 @@ class _Maker:
             "url": f"{random.choice(('http', 'https', 'https'))}://{host}{path}{query}",
             "method": random.choice(("GET", "GET", "POST")),
             "source": random.choice(_CLIENTS),
+            "tls": random.choice(("1.2", "1.3", "1.3")),
         }
         login = random.choice(("ann:secret", "ann:secret", "bob:secret", "ann:wrong"))
         headers = {

@@ -31,8 +31,16 @@ SERVER_NAME = "door.test"
 APR1 = "$apr1$ljxVEkOR$RrWmzdJXXES7EAJhSM77F."
 SHA1 = "{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ="
 SHA256 = "$5$saltsalt$0IyaXrmV7.sGNS6tirgqHLqX/G.FBvgkYA.lpPdS5sA"
-TRUSTING = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-TRUSTING.check_hostname, TRUSTING.verify_mode = False, ssl.CERT_NONE
+
+
+def _trusting(version: ssl.TLSVersion) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode, context.maximum_version = False, ssl.CERT_NONE, version
+    return context
+
+
+# By the newest version of TLS that the client speaks.
+_CLIENTS = {"1.2": _trusting(ssl.TLSVersion.TLSv1_2), "1.3": _trusting(ssl.TLSVersion.TLSv1_3)}
 
 
 class Program(socketserver.StreamRequestHandler):
@@ -128,32 +136,36 @@ class Visitor:
 
     def __init__(self, http_port: int, https_port: int) -> None:
         self.ports = {False: http_port, True: https_port}
-        self._connections: dict[tuple[bool, str], http.client.HTTPConnection] = {}
+        self._connections: dict[tuple[bool, str, str], http.client.HTTPConnection] = {}
 
-    def connect(self, secure: bool, source: str = "127.0.0.1", name: str = SERVER_NAME, first: bytes = b""):
+    def connect(
+        self, secure: bool, source: str = "127.0.0.1", name: str = SERVER_NAME, first: bytes = b"", tls: str = "1.3"
+    ):
         """A new socket; `first` is sent before TLS begins."""
         plain = socket.create_connection(("127.0.0.1", self.ports[secure]), 60, (source, 0))
         plain.sendall(first)
-        return TRUSTING.wrap_socket(plain, server_hostname=name) if secure else plain
+        return _CLIENTS[tls].wrap_socket(plain, server_hostname=name) if secure else plain
 
-    def ask(self, url: str, method: str = "GET", source: str = "127.0.0.1", over=None, **headers: str) -> Answer:
+    def ask(
+        self, url: str, method: str = "GET", source: str = "127.0.0.1", over=None, tls: str = "1.3", **headers: str
+    ) -> Answer:
         """The URL's host and path are sent as they are; `over` is a socket to use instead of the kept one."""
         scheme, _, rest = (url if url.startswith(("http://", "https://")) else f"http://{url}").partition("://")
         host, _, path = rest.partition("/")
-        key = scheme == "https", source
+        key = scheme == "https", source, tls
         kept = None if over else self._connections.pop(key, None)
         connection = kept or http.client.HTTPConnection("127.0.0.1")
-        connection.sock = connection.sock or over or self.connect(*key)
+        connection.sock = connection.sock or over or self.connect(key[0], source, tls=tls)
         said = {"host": host} | {name.replace("_", "-"): value for name, value in headers.items()}
         try:
             connection.request(method, f"/{path}", headers=said)
             response = connection.getresponse()
-        except (ConnectionError, ssl.SSLEOFError):
+        except (ConnectionError, ssl.SSLError):
             connection.close()
             if kept is None:
                 raise
             # The server had closed the idle connection.
-            return self.ask(url, method, source, **headers)
+            return self.ask(url, method, source, tls=tls, **headers)
         answer = Answer(response.status, response.headers, response.read())
         if over:
             connection.close()

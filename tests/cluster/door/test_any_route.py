@@ -98,6 +98,7 @@ MIDDLEWARE = st.one_of(
             {"headers.allowedhosts": NAME, "headers.accesscontrolalloworiginlist": NAME},
             {"ratelimit.average": st.sampled_from(["1", "2147483647"]), "ratelimit.period": st.just("24h")},
             {"forwardauth.address": URL, "forwardauth.authrequestheaders": NAME},
+            {"ipallowlist.sourcerange": NETWORK, "ipallowlist.ipstrategy.excludedips": NETWORK},
             {"inflightreq.amount": st.just("2147483647")},
             {"compress": st.just("true")},
         )
@@ -140,7 +141,7 @@ def test_haproxy_takes_any_labels(haproxy: None, tmp_path: Path, routers: list[t
         labels["traefik.http.routers.r.rule"] = " && ".join([f"Host(`h{number}.test`)", *[matcher] * times])
         labels["traefik.http.routers.r.middlewares"] = "m,m"
         services.append(service(f"s{number}", labels=labels))
-    assert asyncio.run(why_refused(state_of(services), tmp_path)) == ""
+    assert asyncio.run(why_refused(state_of(services, trusted=["::1"]), tmp_path)) == ""
 
 
 def test_the_largest_headers_and_pages_arrive_as_they_were_given(front: Door, program: int) -> None:

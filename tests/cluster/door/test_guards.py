@@ -2,8 +2,11 @@
 
 import base64
 import gzip
+import json
 import socketserver
 import subprocess
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -104,6 +107,36 @@ def test_single_sign_on(front: Door, program: int) -> None:
     assert front.ask("a.test", cookie="session=good").status == 403, "there is no such service"
 
 
+def test_no_spelling_of_a_header_that_programs_believe_comes_from_the_visitor(front: Door, program: int) -> None:
+    labels = {
+        f"{R}r.rule": "Host(`a.test`)",
+        f"{R}r.middlewares": "strip,sso,staff,set",
+        f"{M}strip.stripprefix.prefixes": "/app",
+        f"{M}sso.forwardauth.address": f"http://login:{program}/verify",
+        f"{M}sso.forwardauth.authresponseheaders": "Remote-User",
+        f"{M}staff.basicauth.users": f"ann:{APR1}",
+        f"{M}staff.basicauth.headerfield": "X-Web-User",
+        f"{M}set.headers.customrequestheaders.X-Is-Admin": "",
+        f"{M}set.headers.customrequestheaders.Host": "inner.test",
+    }
+    front.serve(state_of([service("app", labels=labels, port=program), service("login", "@auth")]))
+    names = (
+        "Remote.User", "Remote_User", "X-Web_User", "X.Web.User", "X_Is-Admin", "X_Forwarded_For", "X-Real.IP",
+        "X-Scheme", "X-Forwarded-Prefix", "X-Forwarded-Tls-Client-Cert", "My_Own",
+    )  # fmt: skip
+
+    def seen(**more: str) -> dict:
+        with closing(HTTPConnection("a.test")) as connection:
+            connection.sock = front.connect(secure=False)
+            connection.request("GET", "/app/x", headers=dict.fromkeys(names, "forged") | more)
+            return json.loads(connection.getresponse().read())
+
+    assert seen()["x-forwarded-prefix"] == "/app", "the login service learns the whole path"
+    got = seen(cookie="session=good", authorization=login("ann"))
+    assert [name for name, value in got.items() if value == "forged"] == ["my_own"]
+    assert (got["remote-user"], got["x-web-user"], got["host"]) == ("ann", "ann", "inner.test")
+
+
 def test_trusted_proxies_name_the_client_and_others_cannot(front: Door, program: int) -> None:
     near = "near.test,allow=127.0.0.2,allow=10.0.0.0/8"
     app = service("app", "a.test,allow=203.0.113.0/24", near, "x.tls.test", port=program)
@@ -159,7 +192,7 @@ def test_redirects_rewrites_compression_and_cross_origin_requests(front: Door, p
     assert targets == ["/new", "/new/", "/new/x", "/new/"]
     assert front.ask("moved.test/old../x").status == 400
     assert front.ask("all.test/x/v1/y").seen["target"] == "/x/1/y"
-    assert front.ask("all.test/v1/v2").status == 400, "Traefik would replace both"
+    assert front.ask("all.test/v1/v2").seen["target"] == "/1/2"
     assert b'"target"' in gzip.decompress(front.ask("a.test", accept_encoding="gzip").body)
     for origin, allowed in (("https://x.test", "https://x.test"), ("https://y.test", None)):
         answer = front.ask("cors.test", "OPTIONS", origin=origin, access_control_request_method="PUT")
@@ -198,6 +231,19 @@ def test_containers_that_speak_tls_and_routes_by_server_name(
             assert connection.recv(10) == b"PING\n"
         with pytest.raises(OSError):  # noqa: PT011
             front.ask("x", over=front.connect(True, "127.0.0.2", name="db.tls.test"))
+
+
+def test_a_router_for_tcp_keeps_its_tls_options(front: Door) -> None:
+    labels = {"traefik.tcp.routers.db.rule": "HostSNI(`db.tls.test`)", "traefik.tcp.routers.db.tls": "true"}
+    with serving(Echo) as port:
+        file = b"tls: {options: {default: {minVersion: VersionTLS13}}}"
+        front.serve(state_of([service("db", labels=labels, port=port)], file))
+        for version, answer in (("1.3", b"PING\n"), ("1.2", b"")):
+            got = b""
+            with front.connect(True, name="db.tls.test", tls=version) as connection, suppress(OSError):
+                connection.sendall(b"ping\n")
+                got = connection.recv(10)
+            assert got == answer
 
 
 def test_five_hundred_routes_with_every_feature(front: Door, program: int) -> None:

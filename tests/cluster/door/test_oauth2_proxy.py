@@ -1,5 +1,6 @@
 """A whole login with the real oauth2-proxy, set up as docs/single-sign-on.md says."""
 
+import json
 import socket
 import subprocess
 from contextlib import closing
@@ -35,13 +36,28 @@ def test_a_visitor_signs_in_and_comes_back(front: Door, program: int, tmp_path: 
         f"page.tls.test,auth=http://login:{port}/",
     )
     login = service("login", "login.tls.test/oauth2", port=port)
-    front.serve(state_of([service("wiki", *routes, port=program), login]))
+    labels = {
+        "traefik.http.routers.r.rule": "Host(`labels.tls.test`)",
+        "traefik.http.routers.r.middlewares": "errors@file,auth@file",
+    }
+    errors = {"status": ["401-403"], "service": "oauth", "query": "/oauth2/sign_in?rd={url}"}
+    http = {
+        "middlewares": {
+            "errors": {"errors": errors | {"statusRewrites": {"401": 418}}},
+            "auth": {"forwardAuth": {"address": "https://login.tls.test/oauth2/auth"}},
+        },
+        "services": {"oauth": {"loadBalancer": {"servers": [{"url": f"http://login:{port}"}]}}},
+    }
+    file = json.dumps({"http": http}, indent=0).encode()
+    front.serve(state_of([service("wiki", *routes, labels=labels, port=program), login], file))
     wanted = "https://wiki.tls.test/a%20b?x=1&y=2"
     with subprocess.Popen(command, env={}) as process:
         try:
             wait_until(lambda: listens(port), "oauth2-proxy listens")
             page = front.ask("https://page.tls.test/x")
             assert (page.status, b"</html>" in page.body) == (403, True), "its own page reaches the visitor whole"
+            page = front.ask("https://labels.tls.test/x?y")
+            assert (page.status, b'value="https://labels.tls.test/x?y"' in page.body) == (418, True)
             [back] = parse_qs(urlsplit(front.ask(wanted).headers["location"]).query)["rd"]
             with closing(HTTPConnection("login.tls.test")) as connection:
                 connection.sock = front.connect(secure=True)
@@ -55,6 +71,7 @@ def test_a_visitor_signs_in_and_comes_back(front: Door, program: int, tmp_path: 
             seen = front.ask(wanted, cookie=cookie, x_auth_request_user="root").seen
             assert (seen["x-auth-request-user"], seen["target"]) == ("ann", "/a%20b?x=1&y=2")
             assert front.ask("https://page.tls.test/x", cookie=cookie).status == 200
+            assert front.ask("https://labels.tls.test/x", cookie=cookie).status == 200
         finally:
             process.kill()
     assert front.ask(wanted, cookie=cookie).status == 503

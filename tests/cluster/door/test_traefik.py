@@ -4,6 +4,7 @@ They must agree on who gets in, and where a request leads. docs/traefik.md names
 which flota serves less; the test counts them.
 """
 
+import http.client
 import http.server
 import json
 import subprocess
@@ -12,15 +13,17 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
-from itertools import chain
+from itertools import chain, product
 from pathlib import Path
 
 import pytest
 
 from flota.cli.output.routes import request_of
 from flota.specs.routing.matching import route_for
+from flota.v1.front_door import MOST_MATCHES
+from flota.v1.route_patterns import replace_all
 from flota.v1.routes_pb2 import HttpRoute
-from tests.cluster.door.label_sets import LabelSet, label_set
+from tests.cluster.door.label_sets import TLS_OPTIONS, LabelSet, label_set
 from tests.cluster.door.loopback import Answer, Door, Visitor, free_ports, service, serving, state_of
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
@@ -75,11 +78,11 @@ def file_of(sets: list[LabelSet]) -> bytes:
                 inner = inner.setdefault(part, {})
             is_list = last in LISTS or key == "stripprefixregex.regex"
             inner[last] = value.split(",") if is_list else {} if last == "compress" else value
-    return json.dumps({"http": {"middlewares": middlewares}}, indent=0).encode()
+    return json.dumps({"http": {"middlewares": middlewares}, "tls": {"options": TLS_OPTIONS}}, indent=0).encode()
 
 
 @contextmanager
-def traefik(directory: Path, services: dict[str, dict[str, str]], file: bytes) -> Iterator[Visitor]:
+def traefik(directory: Path, services: dict[str, dict[str, str]], file: bytes, *flags: str) -> Iterator[Visitor]:
     (directory / "file.yml").write_bytes(file)
     # It answers once both providers have been read.
     ready = {
@@ -88,7 +91,8 @@ def traefik(directory: Path, services: dict[str, dict[str, str]], file: bytes) -
         "traefik.http.routers.ready.service": "noop@internal",
         "traefik.http.services.ready.loadbalancer.server.port": "1",
     }
-    visitor = Visitor(*free_ports(2))
+    *ports, vpn = free_ports(3)
+    visitor = Visitor(*ports)
 
     def is_ready() -> bool:
         with suppress(OSError):
@@ -101,7 +105,7 @@ def traefik(directory: Path, services: dict[str, dict[str, str]], file: bytes) -
             f"--entrypoints.web.address=127.0.0.1:{visitor.ports[False]}",
             f"--entrypoints.websecure.address=127.0.0.1:{visitor.ports[True]}", "--entrypoints.websecure.http.tls=true",
             f"--providers.docker.endpoint=tcp://127.0.0.1:{api}", f"--providers.file.filename={directory}/file.yml",
-            "--providers.providersthrottleduration=10ms",
+            "--providers.providersthrottleduration=10ms", f"--entrypoints.vpn.address=127.0.0.1:{vpn}", *flags,
         ]  # fmt: skip
         process = subprocess.Popen(command, stdout=log, stderr=log, env={})
         try:
@@ -120,12 +124,33 @@ def outcome(answer: Answer) -> tuple:
     return answer.status, answer.headers.get("location", "").lower()
 
 
-def intended(route: HttpRoute | None, url: str, ours: Answer, theirs: Answer) -> str:
+def best_answer(real: Visitor, request: dict[str, str]) -> Answer:
+    """Traefik chooses TLS options by the server name, and answers 421 if they are not the router's. A client gets in
+    if it does under any name; a refused handshake counts as 403.
+    """
+    answer = real.ask(**request)
+    if answer.status != 421:
+        return answer
+    host = request_of(request["url"], "GET", [], "").host
+    domain = ".".join(host.split(".")[-2:])
+    for name in (host, *(f"{first}.{domain}" for first in ("a", "www", "b", "other"))):
+        with suppress(OSError):
+            answer = real.ask(**request, over=real.connect(True, request["source"], name, tls=request["tls"]))
+            if answer.status != 421:
+                return answer
+    return Answer(403, http.client.HTTPMessage(), b"")
+
+
+def intended(route: HttpRoute | None, request: dict[str, str], ours: Answer, theirs: Answer) -> str:
     """The name of a difference that docs/traefik.md has."""
     if route is None:
         return ""
+    router, url = route.router, request["url"]
     if route.resolution.closed:
-        return "closed" if ours.status == 403 and "missing" in route.resolution.closed else ""
+        has_reason = "missing@file" in router.middlewares or router.tls_options == "devices@file"
+        return "closed" if ours.status == 403 and (has_reason or router.entry_points == ["vpn"]) else ""
+    if ours.status == 403 and (router.tls_options, request["tls"]) == ("modern@file", "1.2") and url[:6] == "https:":
+        return "TLS options that Traefik drops"
     if ours.status == 400 and any(
         step.HasField("strip") or step.HasField("rewrite") for step in route.resolution.steps
     ):
@@ -140,7 +165,7 @@ def intended(route: HttpRoute | None, url: str, ours: Answer, theirs: Answer) ->
 def judge(one: LabelSet, routes: list[HttpRoute], door: Visitor, real: Visitor) -> Iterator[str]:
     """For each request the status that both give, the name of an intended difference, or a line about another one."""
     for request in one.requests:
-        ours, theirs = door.ask(**request), real.ask(**request)
+        ours, theirs = door.ask(**request), best_answer(real, request)
         headers = [f"x-kind:{request['x_kind']}"] if "x_kind" in request else []
         route = route_for(request_of(request["url"], request["method"], headers, request["source"]), routes)
         if (route is None) != (ours.status == 404) or (ours.status == 200 and ours.seen["port"] != route.port):
@@ -149,7 +174,7 @@ def judge(one: LabelSet, routes: list[HttpRoute], door: Visitor, real: Visitor) 
             yield str(ours.status)
         else:
             difference = f"! {request}: flota {outcome(ours)}, Traefik {outcome(theirs)}"
-            yield intended(route, request["url"], ours, theirs) or difference
+            yield intended(route, request, ours, theirs) or difference
 
 
 def compare(front: Door, directory: Path, seeds: range) -> Counter[str]:
@@ -206,6 +231,59 @@ def test_mistyped_labels_let_in_nobody_whom_traefik_keeps_out(front: Door, progr
     with traefik(tmp_path, labels, file_of([])) as real:
         statuses = [(front.ask(f"{name}.test").status, real.ask(f"{name}.test").status) for name in labels]
     assert statuses == [(403, 403), (403, 403), (403, 404), (308, 404), (403, 404)]
+
+
+def one_router_each(middlewares: list[dict[str, str]], port: int) -> dict[str, dict[str, str]]:
+    """Service → labels; the host sN.test has the Nth middleware."""
+    return {
+        f"s{n}": {
+            f"traefik.http.routers.s{n}.rule": f"Host(`s{n}.test`)",
+            f"traefik.http.routers.s{n}.middlewares": f"s{n}",
+            f"traefik.http.services.s{n}.loadbalancer.server.port": str(port),
+            **{f"traefik.http.middlewares.s{n}.{key}": value for key, value in options.items()},
+        }
+        for n, options in enumerate(middlewares)
+    }
+
+
+def test_allow_lists_with_a_strategy(front: Door, program: int, tmp_path: Path) -> None:
+    strategies = (("depth", "1"), ("depth", "2"), ("excludedips", "10.0.0.1"), ("excludedips", "10.0.0.0/8,6.6.6.6"))
+    allowed = {"ipallowlist.sourcerange": "127.0.0.0/8,10.0.0.0/8,2001:db8::/32"}
+    labels = one_router_each([allowed | {f"ipallowlist.ipstrategy.{k}": v} for k, v in strategies], program)
+    front.serve(state_of((service(name, labels=said) for name, said in labels.items()), trusted=["127.0.0.2"]))
+    chains = (
+        "", "10.0.0.1", "10.0.0.2", "6.6.6.6", "10.0.0.2, 6.6.6.6", "6.6.6.6, 10.0.0.1", "10.0.0.2, unknown, 10.0.0.1",
+        "2001:db8::1,10.0.0.1", "127.0.0.9, 6.6.6.6, 10.0.0.1, 10.0.0.1", "10.0.0.2, 127.0.0.2",
+    )  # fmt: skip
+    requests = [
+        {"url": f"{name}.test", "source": source} | ({"x_forwarded_for": said} if said else {})
+        for name, source, said in product(labels, ("127.0.0.1", "127.0.0.2"), chains)
+    ]
+    with traefik(tmp_path, labels, file_of([]), "--entrypoints.web.forwardedheaders.trustedips=127.0.0.2") as real:
+        theirs = [(one, real.ask(**one).status) for one in requests]
+    assert [(one, front.ask(**one).status) for one in requests] == theirs
+    assert {status for _, status in theirs} == {200, 403}
+
+
+def test_all_matches_of_an_expression_are_replaced(front: Door, program: int, tmp_path: Path) -> None:
+    changes = (
+        ("a", ""),
+        ("(a)|(b)", "$2$1$1"),
+        ("a*", "-"),
+        (r"\b", "_"),
+        ("^/a|a$", "/x"),
+        ("(.*)", "/x$1"),
+        ("$", "z"),
+    )
+    options = [{"replacepathregex.regex": regex, "replacepathregex.replacement": new} for regex, new in changes]
+    labels = one_router_each(options, program)
+    front.serve(state_of(service(name, labels=said) for name, said in labels.items()))
+    with traefik(tmp_path, labels, file_of([])) as real:
+        for (name, change), path in product(zip(labels, changes, strict=True), ("/", "/a", "/aab/a", "/c", "/b/ca-a")):
+            theirs = real.ask(f"{name}.test{path}").seen["target"]
+            ours = front.ask(f"{name}.test{path}").seen["target"], "/" + replace_all(*change, path).lstrip("/")
+            assert ours == ("/" + theirs.lstrip("/"),) * 2, (change, path)
+    assert [front.ask(f"s0.test/{'a' * count}").status for count in (MOST_MATCHES, MOST_MATCHES + 1)] == [200, 400]
 
 
 @pytest.mark.soak

@@ -204,6 +204,12 @@ def test_a_name_in_a_middleware_is_that_of_the_stack_that_defines_it() -> None:
     assert resolved(app, login, other)[0].resolution.steps[0].auth.service_id == "sso_server"
 
 
+def test_a_login_service_may_stand_behind_its_own_guard() -> None:
+    file = "[http.middlewares.sso.forwardAuth]\naddress = 'http://oauth:4181'"
+    login = in_stack("edge", "oauth", RULE, f"{R}r.middlewares=sso@file")
+    assert resolved(login, file=file)[0].resolution.steps[0].auth.service_id == "edge_oauth"
+
+
 def test_the_url_of_a_login_service_leads_where_a_request_would() -> None:
     app = labelled(RULE, f"{R}r.middlewares=sso", f"{M}sso.forwardauth.address=https://a.b/oauth2/auth")
     lines = f"{R}l.rule=Host(`a.b`) && PathPrefix(`/oauth2/`)", f"{S}l.loadbalancer.server.port=4180"
@@ -212,6 +218,19 @@ def test_the_url_of_a_login_service_leads_where_a_request_would() -> None:
     assert "it leads to app, which it is to guard" in resolved(app)[0].resolution.closed
     stripping = labelled(*lines, f"{R}l.middlewares=s", f"{M}s.stripprefix.prefixes=/oauth2", name="login")
     assert "changes the path" in resolved(app, stripping)[0].resolution.closed
+
+
+def test_errors_shows_a_page_of_the_login_service_to_those_who_may_use_it() -> None:
+    login = in_stack("sso", "login", f"{S}pages.loadbalancer.server.port=80", f"{R}l.rule=Host(`l.b`)")
+    login.spec.routes.append(parse_route("@auth"))
+    lines = (f"{M}e.errors.{line}" for line in ("status=401,x", "service=pages", "query=start?rd={url}"))
+    app = labelled(RULE, f"{R}r.middlewares=e,sso", f"{M}sso.forwardauth.address=http://login", *lines)
+    result = resolved(app, login)[0].resolution
+    assert (result.steps[0].auth.page, result.steps[0].auth.page_statuses) == ("/start?rd={url}", {401: 401})
+    assert result.notes == []
+    app.name_limits["pages pages"] = "shop"
+    result = resolved(app, login)[0].resolution
+    assert (result.steps[0].auth.page, result.notes) == ("", ["middleware e: errors has no meaning here"])
 
 
 def test_labels_that_routes_do_not_follow_are_named() -> None:
