@@ -575,6 +575,26 @@ class Service(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class NameLimitsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -590,6 +610,7 @@ class Service(_message.Message):
     SLOT_ADDRESSES_FIELD_NUMBER: _builtins.int
     CERTIFICATE_TROUBLES_FIELD_NUMBER: _builtins.int
     ASLEEP_SINCE_FIELD_NUMBER: _builtins.int
+    NAME_LIMITS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """For people: what its first tasks, or its update, wait for. Empty = nothing."""
@@ -633,6 +654,12 @@ class Service(_message.Message):
     def asleep_since(self) -> _timestamp_pb2.Timestamp:
         """It sleeps (sleep_after) since then: no task runs until a request comes, or its spec changes."""
 
+    @_builtins.property
+    def name_limits(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """What a user who is limited to stacks has named in its routes and middlewares ("middleware NAME", "service HOST",
+        "secret NAME", "pages NAME") → that user's stacks, with commas. The name stands only for what that user may use.
+        """
+
     def __init__(
         self,
         *,
@@ -651,10 +678,11 @@ class Service(_message.Message):
         slot_addresses: _abc.Iterable[Global___SlotAddresses] | None = ...,
         certificate_troubles: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         asleep_since: _timestamp_pb2.Timestamp | None = ...,
+        name_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
