@@ -30,6 +30,7 @@ from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.addresses import FloatingAddresses
 from flota.manager.controllers.features import Features
+from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.loop import StackController
@@ -308,6 +309,7 @@ class Manager:
             Features(self.store, self._members, self._level_of, self.config.node_id),
             UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
             RootRotator(self.store),
+            Notifications(self._operations),
             CertificateLoop(self._operations, self.config.node_id),
             RoleManager(self.store, self.raft, self.config.node_id, self._dispatcher.knows_managers),
         ]

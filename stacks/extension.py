@@ -15,6 +15,7 @@ from flota.specs.syntax.traefik import routes_of_labels
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
 from flota.specs.words import word, words
 from flota.stacks.compose.tree import Map, Spot
+from flota.v1.schedules_pb2 import Schedule
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Balance, ConfigChange, HealthConfig, PlacementStrategy, RebalancePolicy
 
@@ -37,6 +38,7 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
             spec.routes.extend([] if text == LABELS else [parse_route(text)])
         except BadValue as error:
             raise here.of(said, "routes").of(said["routes"], index).bad(error) from None
+    _set_schedule(spec, said)
     if "sleep_after" in said:
         spec.sleep_after.CopyFrom(duration_message(parse_duration(said["sleep_after"])))
     for phase in _PHASES:
@@ -66,9 +68,30 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
         spec.replicated_job.max_concurrent = said["max_concurrent"]
 
 
+def _set_schedule(spec: ServiceSpec, said: Map) -> None:
+    if "schedule" in said:
+        spec.schedule.cron = said["schedule"]
+    if "time_zone" in said:
+        spec.schedule.time_zone = said["time_zone"]
+    if "overlap" in said:
+        spec.schedule.overlap = words(Schedule.Overlap)[said["overlap"]]
+    if limit := parse_duration(said.get("time_limit", "0")):
+        spec.schedule.time_limit.CopyFrom(duration_message(limit))
+    if "catch_up" in said:
+        spec.schedule.catch_up.CopyFrom(duration_message(parse_duration(said["catch_up"])))
+
+
+def _schedule_tree(schedule: Schedule) -> dict[str, str]:
+    tree = {"schedule": schedule.cron, "time_zone": schedule.time_zone}
+    tree["overlap"] = word(Schedule.Overlap, schedule.overlap) if schedule.overlap else ""
+    for key, duration in (("time_limit", schedule.time_limit), ("catch_up", schedule.catch_up)):
+        tree[key] = format_duration(nanoseconds_of(duration)) if duration.ByteSize() else ""
+    return {key: text for key, text in tree.items() if text}
+
+
 def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
     """The `x-flota:` of a spec: empty when everything is the default."""
-    tree: dict[str, Any] = {}
+    tree: dict[str, Any] = _schedule_tree(spec.schedule)
     if spec.rebalance:
         tree["rebalance"] = word(RebalancePolicy, spec.rebalance)
     if spec.task.container.on_config_change:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
 from flota.specs.defaults import with_defaults
+from flota.specs.schedules import asks_for_runs
 from flota.specs.service_tasks import is_another
 from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.model import Stack, StackState
@@ -253,7 +254,7 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
     if old == new:
         return Step("service", name, "same")
     changes = _compared(_told(old, stack), _told(new, stack))
-    if not _restarts(old, new):
+    if not _restarts(old, new) or asks_for_runs(new) or asks_for_runs(old):
         return Step("service", name, "change", changes)
     tasks = there.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.

@@ -50,6 +50,7 @@ COMMANDS = dict(
         _command("stats", "Show the resource usage of tasks, live"),
         _command("dashboard", "Open the dashboard in a browser"),
         _command("monitoring", "Monitor the swarm with Prometheus and Grafana"),
+        _command("notify", "Send notifications of trouble to chat, mail or a webhook"),
         _command("image", "Manage images on this node"),
         _command("system", "Show the disk usage of nodes", "system_df"),
         _command("backup", "Back up the swarm's state, or restore it"),

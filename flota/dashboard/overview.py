@@ -130,6 +130,11 @@ def tell(event: SwarmEvent) -> EventLine | None:
         for key, value in sorted(attributes.items())
         if key.endswith(".new") and not key.startswith("updatestate")
     ]
+    changes += [
+        f"run {value} {key.removeprefix('run.').replace('_', ' ')}"
+        for key, value in sorted(attributes.items())
+        if key.startswith("run.") and key not in ("run.started", "run.succeeded", "run.reason")
+    ]
     if event.action == "update" and not changes:
         return None
     text = ", ".join(changes) if changes else _VERBS.get(event.action, event.action)

@@ -15,7 +15,8 @@ from flota.client.human import natural, seconds_of, short_image
 from flota.client.summaries import display_name, mode_words, ports_text
 from flota.specs.convergence import Convergence
 from flota.specs.docker_api.values import word
-from flota.specs.service_tasks import at_rest, is_asleep, is_outdated
+from flota.specs.schedules import FAILURES, last_result, state_word
+from flota.specs.service_tasks import at_rest, is_asleep, is_outdated, is_scheduled
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_terminal, is_wanted, short_name
@@ -195,6 +196,8 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
         tone, words = "off", "Stopped"
     elif is_asleep(service):
         tone, words = "off", "Asleep"
+    elif is_scheduled(service):
+        tone, words, trouble = _schedule_state(service, trouble)
     elif updating:
         rolling = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
         tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {progress.done} of {progress.wanted}"
@@ -225,6 +228,15 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
         hue=hue,
         cells=cells,
     )
+
+
+def _schedule_state(service: Service, trouble: str) -> tuple[str, str, str]:
+    """Tone, words and trouble of a scheduled job."""
+    status = service.schedule_status
+    last = last_result(status)
+    if last is not None and last.state in FAILURES:
+        return "bad", f"Last run {state_word(last)}", last.message
+    return "ok", "Running" if status.HasField("active") else "Scheduled", trouble
 
 
 def _trouble(service: Service, tasks: list[Task], failure: str) -> str:

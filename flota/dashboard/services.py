@@ -18,14 +18,16 @@ from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
 from flota.dashboard.pictures import ServicePicture
 from flota.specs.ownership import HOOK, HOOK_SERVICE
+from flota.specs.schedules import FAILURES, all_runs, result_text, run_name, schedule_facts
 from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     NodeVerdict,
     RemoveServiceRequest,
+    RunServiceRequest,
     UpdateServiceRequest,
 )
-from flota.v1.objects_pb2 import Config, Task
+from flota.v1.objects_pb2 import Config, Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_records import RECORD
 from flota.v1.task_states import is_terminal, short_name
@@ -92,6 +94,8 @@ async def service(request: web.Request) -> web.StreamResponse:
             "used": {cell.id: app[FIGURES].now([cell.id]) for cell in found.cells},
             "ended": ended(tasks, names),
             "facts": facts(spec, {key: each.spec.annotations.name for key, each in tables.networks.items()}),
+            "schedule": schedule_facts(tables.services[found.id]),
+            "runs": runs(tables.services[found.id], tasks),
             "charts": charts(app[FIGURES].points(found.id, far), time.time(), far),
             "far": far,
             "replicas": replicas_of(spec),
@@ -99,6 +103,34 @@ async def service(request: web.Request) -> web.StreamResponse:
         }
 
     return await show(request, "service.html", make)
+
+
+class Run(NamedTuple):
+    """A run of a scheduled job; `task_id` is its newest task, if that is kept."""
+
+    name: str
+    result: str
+    why: str
+    failed: bool
+    task_id: str
+
+
+def runs(service: Service, tasks: Any) -> list[Run]:
+    """Newest first."""
+    by_age = sorted(tasks, key=lambda task: seconds_of(task.meta.created_at))
+    newest = {task.job_iteration.index: task.id for task in by_age if task.job_iteration.index}
+    return [
+        Run(run_name(run), result_text(run), run.message, run.state in FAILURES, newest.get(run.iteration, ""))
+        for run in all_runs(service.schedule_status)
+    ]
+
+
+@routes.post("/services/{name}/run")
+async def run_now(request: web.Request) -> web.StreamResponse:
+    """Start a run of a scheduled job."""
+    found = find(request)
+    await session_of(request).control.RunService(RunServiceRequest(service_id=found.id))
+    return await done(request, f"A run of {found.name} has started")
 
 
 def replicas_of(spec: ServiceSpec) -> int | None:

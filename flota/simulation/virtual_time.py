@@ -38,6 +38,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._virtual = _NoWait()
         super().__init__(self._virtual)
+        # asyncio's nanosecond is lost when it is added to more than 194 days, and then no timer is ever due.
+        self._clock_resolution = 1e-7
 
     def time(self) -> float:
         return self._virtual.now

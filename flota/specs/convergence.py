@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
-from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_outdated
+from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import short_name
@@ -117,7 +117,7 @@ class Convergence:
     @property
     def is_job(self) -> bool:
         """Jobs end; once they are complete there is nothing to watch."""
-        return self.service.spec.WhichOneof("mode") in ("replicated_job", "global_job")
+        return is_job(self.service)
 
     @property
     def updating(self) -> bool:
@@ -149,6 +149,9 @@ class Convergence:
 
     def progress(self, *, lines: bool = True) -> Progress:
         """The current progress; without `lines` it has no line for each task."""
+        if is_scheduled(self.service) and not is_idle(self.service):
+            # A change starts no run, so there is nothing to wait for.
+            return Progress(0, 0, "job tasks", (), True, "", "")
         current = self._current()
         told = tuple(self._line(place, task) for place, task in sorted(current.items(), key=_order)) if lines else ()
         states = self._states()

@@ -83,6 +83,7 @@ KEPT_EMPTY = frozenset({
 # Fields that Docker lacks: its clients drop them when they read a spec, change it and write it back.
 OURS = frozenset({
     "ServiceSpec.depends_on", "ServiceSpec.rebalance", "ServiceSpec.routes", "ServiceSpec.sleep_after",
+    "ServiceSpec.schedule",
     "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
     "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
@@ -338,6 +339,8 @@ def _identity(item: Message) -> tuple[object, ...]:
 def _copy(message: Any, field: FieldDescriptor, value: Any) -> None:
     if field.is_repeated:
         getattr(message, field.name).extend(value)
+    elif field.message_type is not None:
+        getattr(message, field.name).CopyFrom(value)
     else:
         setattr(message, field.name, value)
 

@@ -91,7 +91,12 @@ def is_asleep(service: Service) -> bool:
 
 def is_job(service: Service) -> bool:
     """Whether the service's tasks run to completion."""
-    return service.spec.WhichOneof("mode") in ("replicated_job", "global_job")
+    return service.spec.WhichOneof("mode") in ("replicated_job", "global_job") or is_scheduled(service)
+
+
+def is_scheduled(service: Service) -> bool:
+    """Whether only a schedule, or `service run`, starts its tasks. With swarm-cronjob's labels it has any mode."""
+    return service.HasField("schedule_status")
 
 
 def place_of(task: Task) -> int | str:

@@ -40,8 +40,9 @@ OPERATING = _names(
 )
 ORDINARY = _names(
     {
-        "ServiceSpec": "annotations task endpoint depends_on balance lost_after",
+        "ServiceSpec": "annotations task schedule endpoint depends_on balance lost_after",
         "LostAfter": "duration never",
+        "Schedule": "cron time_zone overlap time_limit catch_up",
         "Dependency": "service condition",
         "TaskSpec": "container resources placement",
         "ContainerSpec": """

@@ -11,14 +11,16 @@ from typing import TypeVar
 
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import StackObject, StoreObject
+from flota.specs.schedules import run_name, state_word
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")
-KINDS = ("service", "task", "node", "network", "secret", "config", "cluster")
+KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "notifier")
 # What the command line keeps for itself in configs is no news.
 _RECORD = "flota.stack.record"
 _STACK = "com.docker.stack.namespace"
@@ -51,6 +53,8 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
             attributes = _node(node, old)
         case Cluster() as cluster:
             attributes = _cluster(cluster, old)
+        case Notifier() as notifier:
+            attributes = _notifier(notifier, old)
         case ServiceHistory() | AuditPage():
             # The service's own event says it.
             return None
@@ -73,7 +77,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
 
 def _named(thing: StoreObject) -> dict[str, str] | None:
     """Networks, secrets and configs."""
-    assert not isinstance(thing, Task | ServiceHistory | AuditPage | StackObject | VolumeHome)
+    assert not isinstance(thing, Task | Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome)
     labels = thing.spec.annotations.labels
     if _RECORD in labels:
         return None
@@ -121,7 +125,20 @@ def _service(service: Service, old: StoreObject | None) -> dict[str, str] | None
             },
         )
     )
+    changes |= _runs(service, old)
     return made | changes if changes or old.spec != service.spec else None
+
+
+def _runs(service: Service, old: Service) -> dict[str, str]:
+    """run.started=NAME, run.succeeded=NAME, run.skipped=NAME and so on; run.reason for what did not succeed."""
+    new, before = service.schedule_status, old.schedule_status
+    news = [run for run in new.history if run not in before.history] if new.history != before.history else []
+    told = {f"run.{state_word(run).replace(' ', '_')}": run_name(run) for run in news}
+    if reasons := "; ".join(run.message for run in news if run.message):
+        told["run.reason"] = reasons
+    if new.HasField("active") and new.active != before.active:
+        told["run.started"] = run_name(new.active)
+    return told
 
 
 def _node(node: Node, old: StoreObject | None) -> dict[str, str] | None:
@@ -142,6 +159,15 @@ def _node(node: Node, old: StoreObject | None) -> dict[str, str] | None:
     if "state.new" in changes and (node.status.HasField("silent_since") or node.status.HasField("back_by")):
         changes["reason"] = node.status.message
     return made | changes if changes or old.spec != node.spec else None
+
+
+def _notifier(notifier: Notifier, old: StoreObject | None) -> dict[str, str] | None:
+    """Without the reason of a failure: viewers see events."""
+    if not isinstance(old, Notifier):
+        return {"name": notifier.name}
+    if notifier.sent_at != old.sent_at:
+        return {"name": notifier.name, "delivery": "sent"}
+    return {"name": notifier.name, "delivery": "failed"} if notifier.failures > old.failures else None
 
 
 def _cluster(cluster: Cluster, old: StoreObject | None) -> dict[str, str] | None:

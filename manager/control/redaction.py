@@ -8,6 +8,7 @@ from flota.manager.store.schema import StoreObject
 from flota.rpc.auth.callers import current_caller
 from flota.specs.ownership import FINGERPRINT
 from flota.v1.objects_pb2 import Cluster, Secret, Service, ServiceHistory, Task
+from flota.v1.specs_pb2 import ServiceSpec
 
 
 def shown(thing: StoreObject) -> StoreObject:
@@ -37,14 +38,18 @@ def shown_task(task: Task) -> Task:
 
 def shown_service(service: Service) -> Service:
     """Without registry credentials."""
-    if not service.spec.task.container.registry_auth and not service.previous_spec.task.container.registry_auth:
+    if not any(spec.task.container.registry_auth for spec in _specs_of(service)):
         return service
     copy = Service()
     copy.CopyFrom(service)
-    copy.spec.task.container.registry_auth = ""
-    if copy.HasField("previous_spec"):
-        copy.previous_spec.task.container.registry_auth = ""
+    for spec in _specs_of(copy):
+        if spec.task.container.registry_auth:
+            spec.task.container.registry_auth = ""
     return copy
+
+
+def _specs_of(service: Service) -> tuple[ServiceSpec, ...]:
+    return service.spec, service.previous_spec, service.schedule_status.active_spec
 
 
 def shown_history(history: ServiceHistory) -> ServiceHistory:

@@ -7,6 +7,7 @@ from flota.manager.control.events import Events
 from flota.manager.control.explain import Explaining
 from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
+from flota.manager.control.notifiers import Notifiers
 from flota.manager.control.revisions import Histories
 from flota.manager.control.route_listing import Routes
 from flota.manager.control.secrets import Secrets
@@ -27,6 +28,7 @@ class Control(
     Explaining,
     Tasks,
     Nodes,
+    Notifiers,
     ClusterCalls,
     Backups,
     Watch,

@@ -7,7 +7,7 @@ from flota.manager.control.address_capacity import too_small
 from flota.manager.control.base import ControlBase, spec_of
 from flota.manager.control.redaction import shown_service
 from flota.manager.control.statuses import status_of
-from flota.manager.operations import Operation, services
+from flota.manager.operations import Operation, runs, services
 from flota.manager.operations.lookup import find, matching
 from flota.manager.operations.revisions import rollback_warnings
 from flota.manager.operations.routes import resolution_warnings, route_warnings
@@ -16,6 +16,7 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
 from flota.specs.rules.task import OVER_NODES, unknown_keys
+from flota.specs.schedules import schedule_warnings
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     CreateServiceResponse,
@@ -31,6 +32,8 @@ from flota.v1.control_pb2 import (
     RemoveServiceResponse,
     ResumeUpdateRequest,
     ResumeUpdateResponse,
+    RunServiceRequest,
+    RunServiceResponse,
     UpdateServiceRequest,
     UpdateServiceResponse,
 )
@@ -90,6 +93,11 @@ class Services(ControlBase):
         changed = await self._operate(lambda tx, op: services.resume_update(tx, op, request.service_id))
         return ResumeUpdateResponse(service=shown_service(changed))
 
+    async def RunService(self, request: RunServiceRequest, context: Any) -> RunServiceResponse:
+        """Start a run of a scheduled job now. Raises NotFound, PermissionDenied, FailedPrecondition."""
+        changed = await self._operate(lambda tx, op: runs.run_now(tx, op, request.service_id))
+        return RunServiceResponse(service=shown_service(changed))
+
     async def ResolveImage(self, request: ResolveImageRequest, context: Any) -> ResolveImageResponse:
         """The digest of a tag, for clients on other machines. Raises InvalidArgument, and the registry's errors."""
         await self._fresh()
@@ -122,6 +130,7 @@ class Services(ControlBase):
         """Warnings for the user about a service that is stored."""
         return [
             *_warnings(service.spec),
+            *schedule_warnings(service),
             *too_small(self._store, service),
             *route_warnings(self._door_nodes(), self._store.services, service.spec),
         ]

@@ -7,7 +7,7 @@ For a job these are the tasks of its current run that are under way; what has co
 from collections.abc import Callable, Collection
 
 from flota.specs.defaults import mode_of
-from flota.specs.service_tasks import given_up, is_idle, is_outdated
+from flota.specs.service_tasks import given_up, is_idle, is_job, is_outdated
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -18,7 +18,7 @@ def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str]
     it is on its way out, or its node is silent.
     """
     mode = mode_of(service.spec)
-    job = mode in ("replicated_job", "global_job")
+    job = is_job(service)
     iteration = service.job_status.iteration.index
     running = completed = updated = 0
     # By node: a global service's task and the one that takes its place are one.
@@ -48,6 +48,8 @@ def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str]
     match mode:
         case _ if is_idle(service):
             desired = 0
+        case _ if job:
+            desired = under_way
         case "replicated":
             desired = service.spec.replicated.replicas
         case "global":

@@ -28,7 +28,11 @@ _BATCH_BYTES = 1 << 20
 
 
 # The audit log is for admins only (manager/access/audit.py). Stacks have calls of their own (stacks.py).
-_WATCHABLE = frozenset(KINDS) - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"}
+_WATCHABLE = (
+    frozenset(KINDS)
+    - {"notifier"}
+    - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"}
+)
 
 
 class Selection:

@@ -9,6 +9,7 @@ import asyncio
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
 from flota.manager.control.statuses import status_of
+from flota.manager.metrics.schedules import ScheduleMetrics
 from flota.manager.store import Store
 from flota.manager.store.schema import StoreObject
 from flota.specs.defaults import mode_of
@@ -33,6 +34,7 @@ class ServiceMetrics:
         self._desired = gauge("replicas_desired", "Tasks that a service is to have running.")
         self._running = gauge("replicas_running", "Tasks of a service that run and are to run.")
         self._update = gauge("update_state", "1 for the state that the service's newest update is in.", "state")
+        self._schedules = ScheduleMetrics(registry)
         # By service id: the labels under which it is shown, those of the update last.
         self._shown: dict[str, tuple[str, ...]] = {}
         self._changed: dict[str, None] = {}
@@ -70,6 +72,7 @@ class ServiceMetrics:
 
     def _look(self, service_id: str) -> None:
         service = self._store.services.get(service_id)
+        self._schedules.show(service_id, service)
         labels: tuple[str, ...] = ()
         if service is not None:
             about = service.spec.annotations

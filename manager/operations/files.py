@@ -18,6 +18,7 @@ from flota.manager.controllers.acme.facts import read
 from flota.manager.controllers.acme.settings import read_binding
 from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.lookup import find
+from flota.manager.operations.notifiers import check_secret_unused
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.operations.routes import routed_with
 from flota.manager.operations.rules import check_annotations, check_file_head, check_file_spec
@@ -138,6 +139,7 @@ def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str) -
     name = found.spec.annotations.name
     op.record(f"Remove{kind.word.title()}", name)
     _check_owner(tx, op.caller_in(tx), kind.word, found.spec.annotations)
+    check_secret_unused(tx, found.id)
     users = [*tx.services.by(kind.word, found.id), *routed_with(tx.services, kind.word, found)]
     check_unused(kind.word, name, found.id, users, op.claims)
     tx.remove(found)

@@ -10,6 +10,7 @@ from flota.manager.access.traffic_rights import check_cluster_stays_reachable
 from flota.manager.access.volume_rights import label_new_volumes
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
+from flota.manager.operations import runs
 from flota.manager.operations.admission import check_known_to_all, check_ports_free
 from flota.manager.operations.logins import login_for
 from flota.manager.operations.lookup import find
@@ -28,14 +29,13 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rules.routes import route_key
-from flota.specs.service_tasks import is_outdated
+from flota.specs.service_tasks import is_job, is_outdated, is_scheduled
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
-_JOBS = ("replicated_job", "global_job")
 # A service's present spec is not on all its tasks yet, or failed on the way there.
 _NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 
@@ -59,7 +59,8 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
     _complete(tx, op, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
-    if mode_of(service.spec) in _JOBS:
+    runs.follow_spec(tx, op, service, None)
+    if is_job(service):
         _begin_run(service, op.now())
     tx.create(service)
     record(tx, service, "created", op.now())
@@ -76,7 +77,7 @@ def update_service(
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
     check_service(spec)
-    check_version(f"service {name}", version, stored.meta.version)
+    check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     if spec.annotations.name != name:
         raise Unsupported(f"service {name} cannot be renamed to {spec.annotations.name!r}: create another one")
     if mode_of(spec) != mode_of(stored.spec):
@@ -130,7 +131,7 @@ def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
 
 def _is_about_to_update(tx: Transaction, service: Service) -> bool:
     """Whether the service has outdated tasks that the orchestrator has yet to look at."""
-    return mode_of(service.spec) not in _JOBS and any(
+    return not is_job(service) and any(
         is_wanted(task) and is_outdated(service, task, tx.nodes.get(task.node_id))
         for task in tx.tasks.by("service", service.id)
     )
@@ -158,7 +159,8 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")
     changed.spec_version.index = op.next_version()
-    if mode_of(changed.spec) in _JOBS and changed.spec.task != stored.spec.task:
+    runs.follow_spec(tx, op, changed, stored)
+    if is_job(changed) and changed.spec.task != stored.spec.task:
         _begin_run(changed, op.now())
 
 
@@ -180,7 +182,7 @@ def roll_back_service(
     """Return to the previous spec, or to a numbered revision. It is checked like an update, and raises the same."""
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
-    check_version(f"service {name}", version, stored.meta.version)
+    check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
     changed = Service()
     changed.CopyFrom(stored)
     if revision:
@@ -197,6 +199,7 @@ def roll_back_service(
         # A secret was created anew under its name, say: tasks that are left of that revision are not current.
         changed.spec_version.index = op.next_version()
         record(tx, changed, "updated", op.now())
+    runs.follow_spec(tx, op, changed, stored)
     _begin_rollback(op, changed, stored, revision)
     tx.update(changed)
     return changed
@@ -212,7 +215,7 @@ def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: 
     else:
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
-    if mode_of(stored.spec) in _JOBS:
+    if is_job(changed):
         _begin_run(changed, op.now())
         return
     changed.update_status.state = UpdateStatus.STATE_ROLLBACK_STARTED
@@ -288,6 +291,8 @@ def _shared_names(spec: ServiceSpec) -> set[Hashable]:
 
 
 def _begin_run(service: Service, now: float) -> None:
+    if is_scheduled(service):
+        return
     service.job_status.iteration.index += 1
     service.job_status.last_execution.CopyFrom(timestamp(now))
 

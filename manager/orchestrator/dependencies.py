@@ -9,7 +9,7 @@ alone whatever becomes of what it depends on: restarts and more replicas do not 
 from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
-from flota.specs.service_tasks import has_done_its_work, is_asleep, is_outdated
+from flota.specs.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
@@ -31,7 +31,7 @@ def waits_for(service: Service, tables: ReadTables) -> str:
 def has_begun(service: Service, tables: ReadTables) -> bool:
     """Whether the service has tasks (a job: in its present run)."""
     tasks = tables.tasks.by("service", service.id)
-    if service.spec.WhichOneof("mode") in _JOBS:
+    if is_job(service):
         return any(task.job_iteration.index == service.job_status.iteration.index for task in tasks)
     return any(task.desired_state != TaskState.TASK_STATE_REMOVE for task in tasks)
 
@@ -51,6 +51,12 @@ def _unmet(dependency: Dependency, tables: ReadTables, first: bool) -> str:
     if is_asleep(other):
         # It had been there, and comes when it is asked.
         return ""
+    if is_scheduled(other):
+        # Between its runs it has no tasks to start, or to be healthy.
+        is_met = dependency.condition != Dependency.CONDITION_COMPLETED or other.schedule_status.HasField(
+            "succeeded_at"
+        )
+        return "" if is_met else f"service {name} {goal}"
     if other.update_status.state in _MOVING:
         return f"service {name} {goal}: it is being updated"
     return "" if _is_met(other, dependency.condition, tables) else f"service {name} {goal}"

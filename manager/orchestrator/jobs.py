@@ -1,8 +1,9 @@
 """Jobs: tasks that run to completion, either so many times in all, or once on every node.
 
-Pure. A job has iterations: an update begins a new one, and tasks of older ones are removed. Tasks are wanted COMPLETE.
-A slot whose task failed and may not be restarted is given up; it is not filled again in this iteration. Slots are
-numbered from 1. Semantics otherwise: SwarmKit's manager/orchestrator/jobs.
+Pure. A job has iterations: an update begins a new one, and tasks of older ones are removed (runs.py keeps those
+of a scheduled job). Tasks are wanted COMPLETE. A slot whose task failed and may not be restarted is given up; it is not
+filled again in this iteration. Slots are numbered from 1. Semantics otherwise: SwarmKit's
+manager/orchestrator/jobs.
 """
 
 from flota.manager.availability import availability
@@ -20,6 +21,7 @@ from flota.manager.orchestrator.slots import (
 )
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
+from flota.specs.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState
@@ -73,7 +75,7 @@ def _slots(service: Service, world: World, decision: Decision, per_node: bool) -
     for task in world.tables.tasks.by("service", service.id):
         if task.job_iteration.index == iteration:
             current.append(task)
-        else:
+        elif not is_scheduled(service):
             decision.groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)
     slots = by_slot(service, current, per_node)
     for slot in slots.values():

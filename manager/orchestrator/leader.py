@@ -9,6 +9,8 @@ from typing import Protocol
 
 from flota.manager.allocator.loop import Allocator
 from flota.manager.clock import Clock
+from flota.manager.controllers.schedules.loop import Schedules
+from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
 from flota.manager.orchestrator.equipment import Equipment
@@ -47,5 +49,6 @@ def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
         Orphans(store, clock),
         Homes(store, clock),
         TaskReaper(store, clock),
+        Schedules(Operations(store, clock, rng)),
         Rebalancer(store, clock, rng),
     ]

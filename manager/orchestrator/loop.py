@@ -11,7 +11,7 @@ from random import Random
 
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
-from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, returned, update_status
+from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, returned, runs, update_status
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.equipment import Equipment
 from flota.manager.orchestrator.own_spec import updated_in_place
@@ -20,7 +20,7 @@ from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated, place_of
+from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_set_aside, is_terminal
@@ -66,7 +66,8 @@ def decide(service_id: str, world: World) -> Decision:
         wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
         why = "no request came: the service sleeps" if is_asleep(service) else "the service was stopped"
         return Decision(drop(service, wanted, TaskState.TASK_STATE_SHUTDOWN, world, why, STOP))
-    held = dependencies.waits_for(service, world.tables) if service.spec.depends_on else ""
+    rests = is_scheduled(service) and not service.schedule_status.HasField("active")
+    held = dependencies.waits_for(service, world.tables) if service.spec.depends_on and not rests else ""
     waiting = held if held and _is_held(service, world.tables) else ""
     before = service
     if waiting != service.waits_for:
@@ -75,11 +76,12 @@ def decide(service_id: str, world: World) -> Decision:
         service.waits_for = waiting
     undecided = frozenset(map(place_of, aside))
     if waiting and not dependencies.has_begun(service, world.tables):
-        decision = Decision()
+        decision = Decision(runs.retire(service, world) if is_scheduled(service) else [])
         if update_status.is_under_way(service):
             service = update_status.without_tasks(service, world.now)
     else:
-        decision = _MODES[mode_of(service.spec)](service, replace(world, held=waiting, undecided=undecided))
+        decide_mode = runs.decide if is_scheduled(service) else _MODES[mode_of(service.spec)]
+        decision = decide_mode(service, replace(world, held=waiting, undecided=undecided))
     if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):
         decision.groups.append(Group(service.id, update=[service]))
     _update_in_place(service, tasks, world, decision)
@@ -91,7 +93,7 @@ def decide(service_id: str, world: World) -> Decision:
 
 def _update_in_place(service: Service, tasks: Iterable[Task], world: World, decision: Decision) -> None:
     """Give tasks the changes of their service's spec that need no restart."""
-    if mode_of(service.spec) not in ("replicated", "global"):
+    if mode_of(service.spec) not in ("replicated", "global") or is_scheduled(service):
         return
     busy = {changed.id for group in decision.groups for changed in group.update}
     for task in tasks:
@@ -197,7 +199,8 @@ class Orchestrator(WatchLoop):
             del self._dirty[service_id]
             tasks = self._store.tasks.count("service", service_id)
             calm = self._decided_at.get(service_id, 0.0) + tasks * _PAUSE_PER_TASK
-            if calm > world.now:
+            # Not if the clock was set back since.
+            if self._decided_at.get(service_id, 0.0) <= world.now < calm:
                 self._set_alarm(service_id, calm)
                 continue
             if self._is_endpoint_coming(service_id):

@@ -16,7 +16,7 @@ from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR
 from flota.manager.steps import do_at_once
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.service_tasks import is_job
+from flota.specs.service_tasks import is_job, is_scheduled
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal
@@ -60,6 +60,9 @@ def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:
         return []
     oldest_first = sorted(slot, key=lambda task: (task.meta.created_at.ToNanoseconds(), task.meta.version.index))
     service = tables.services.get(slot[0].service_id)
+    if service is not None and is_scheduled(service):
+        # Its tasks go run by run (runs.py).
+        return []
     needed = _still_needed(service, oldest_first) if service is not None else set()
     # What is still wanted is never history, even if it has ended: its successor is yet to be made.
     old = [

@@ -8,9 +8,11 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.specs.schedules import is_swarm_cronjob
 from flota.specs.task_templates import expand
 from flota.specs.volume_writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -18,7 +20,18 @@ from flota.v1.store_pb2 import Object
 
 StackObject = Stack | StoredRevision | StackRun | StackBatch
 StoreObject = (
-    Node | Service | Task | Network | Cluster | Secret | Config | ServiceHistory | AuditPage | StackObject | VolumeHome
+    Notifier
+    | Node
+    | Service
+    | Task
+    | Network
+    | Cluster
+    | Secret
+    | Config
+    | ServiceHistory
+    | AuditPage
+    | StackObject
+    | VolumeHome
 )
 Keys = Callable[[Any], Iterable[Hashable]]
 
@@ -135,6 +148,7 @@ KINDS: dict[str, Kind] = {
                 "secret": lambda service: _secrets(service.spec.task),
                 "config": lambda service: _configs(service.spec.task),
                 "port": _published_ports,
+                "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
             },
         ),
@@ -160,6 +174,7 @@ KINDS: dict[str, Kind] = {
         Kind("config", Config, _spec_name),
         Kind("service_history", ServiceHistory),
         Kind("audit_page", AuditPage, since=3),
+        Kind("notifier", Notifier, lambda notifier: notifier.name, since=4),
         Kind("stack", Stack, lambda stack: stack.name, since=4),
         Kind("stack_revision", StoredRevision, None, {"stack": lambda revision: (revision.stack,)}, since=4),
         Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, since=4),

@@ -27,6 +27,7 @@ from flota.manager.store.transaction import Transaction
 from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent
@@ -102,6 +103,7 @@ class Store:
         self.configs: Table[Config] = self._tables["config"]
         self.histories: Table[ServiceHistory] = self._tables["service_history"]
         self.audits: Table[AuditPage] = self._tables["audit_page"]
+        self.notifiers: Table[Notifier] = self._tables["notifier"]
         self.stacks: Table[Stack] = self._tables["stack"]
         self.stack_revisions: Table[StoredRevision] = self._tables["stack_revision"]
         self.stack_runs: Table[StackRun] = self._tables["stack_run"]

@@ -12,6 +12,7 @@ from flota.manager.store.schema import KINDS, Kind, StoreObject, word_of, wrap
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, StoreTransaction
@@ -78,6 +79,7 @@ class Transaction:
         self.configs: View[Config] = self._views["config"]
         self.histories: View[ServiceHistory] = self._views["service_history"]
         self.audits: View[AuditPage] = self._views["audit_page"]
+        self.notifiers: View[Notifier] = self._views["notifier"]
         self.stacks: View[Stack] = self._views["stack"]
         self.stack_revisions: View[StoredRevision] = self._views["stack_revision"]
         self.stack_runs: View[StackRun] = self._views["stack_run"]

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from flota.specs.errors import within
 from flota.specs.rules.container import check_files
 from flota.specs.rules.service import check_service
+from flota.specs.schedules import asks_for_runs
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
 from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
@@ -190,6 +191,10 @@ def _check_completions(name: str, services: Map, specs: dict[str, ServiceSpec], 
         for other, entry in service.get("depends_on", {}).items():
             spec = specs[scoped(name, other)]
             job = spec.WhichOneof("mode") in ("replicated_job", "global_job")
+            if entry["condition"] == "service_completed_successfully" and asks_for_runs(spec):
+                _dependency_spot(services, key, other, spot).fail(
+                    f"{key} would wait until the first run of {other}: a deploy does not start a scheduled job"
+                )
             if entry["condition"] != "service_completed_successfully" or job:
                 continue
             if spec.task.restart.condition == RestartPolicy.CONDITION_ANY:

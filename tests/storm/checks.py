@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from tests.storm.schedules import instants_lost_or_doubled, notices_repeated
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 
 # Seconds after a fault begins or ends in which requests may fail: 3 s to notice it, and as much for a busy machine.
@@ -164,6 +165,8 @@ ROWS = (
     Row("moments with two writers", two_writers),
     Row("acknowledged rows lost", rows_lost, lambda record: len(record.acknowledged)),
     Row("jobs run twice", jobs_run_twice, lambda record: len(record.jobs)),
+    Row("scheduled runs lost or doubled", instants_lost_or_doubled, lambda record: len(record.scheduled.ran)),
+    Row("notifications repeated", notices_repeated),
     Row("requests failed outside the seconds of a fault", requests_failed, lambda record: len(record.requests)),
     Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
     Row("services and nodes that did not recover", lambda record: record.unrecovered),

@@ -8,6 +8,8 @@ import time
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from tests.storm.schedules import Observed
+
 
 def now():
     return time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -95,6 +97,7 @@ class Record:
     # Rows that the database acknowledged, with the time; and those that it has in the end.
     acknowledged: dict[str, float] = field(default_factory=dict)
     stored: set[str] = field(default_factory=set)
+    scheduled: Observed = field(default_factory=Observed)
     # Findings of the last steps, as (time, text).
     unrecovered: list[tuple[float, str]] = field(default_factory=list)
     leftovers: list[tuple[float, str]] = field(default_factory=list)

@@ -15,7 +15,7 @@ import grpc
 from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
 from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
-from tests.storm import workloads
+from tests.storm import schedules, workloads
 from tests.storm.record import Event, Record, Request, now
 from tests.storm.witness import Witness
 from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
@@ -41,7 +41,7 @@ class Storm:
     def run(self, seconds, faults, work):
         with _repeated(self.witness.look, 0.1):
             self._begin()
-            with _repeated(self._read_verdicts, 1.0):
+            with _repeated(self._read_verdicts, 1.0), _repeated(self._read_schedule, 1.0):
                 with ThreadPoolExecutor(64) as clients, _repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND):
                     self._rounds(now() + seconds, faults, work)
                     self._recover()
@@ -125,6 +125,7 @@ class Storm:
         self.flota("network", "create", "--driver", "overlay", workloads.NETWORK)
         for workload in WORKLOADS.values():
             self.create(workload)
+        schedules.begin(self)
         self._wait_until_whole()
         if self.record.unrecovered:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
@@ -219,6 +220,9 @@ class Storm:
         away = self._away()
         port, node = next(entry for entry in self._entries if entry[1].name not in away)
         clients.submit(lambda: self.record.requests.append(_request(node, port)))
+
+    def _read_schedule(self):
+        schedules.look(self, lambda: self._services(limit=2), now())
 
     def _read_verdicts(self):
         if not (waiting := {one.service: one for one in self.record.deploys if not one.verdict}):

@@ -20,6 +20,8 @@ _LAZY = {
     "explain": Lazy("flota.cli.commands.service_explain", "explain", "Why tasks are where they are, or wait"),
     "history": Lazy("flota.cli.commands.service_history", "history", "List the revisions of a service"),
     "diff": Lazy("flota.cli.commands.service_history", "diff", "Compare two revisions of a service"),
+    "run": Lazy("flota.cli.commands.service_runs", "run", "Run a scheduled job now"),
+    "runs": Lazy("flota.cli.commands.service_runs", "runs", "List the runs of a scheduled job, or show their logs"),
     "restart": Lazy("flota.cli.commands.service_running", "restart", "Replace all tasks of services"),
     "stop": Lazy("flota.cli.commands.service_running", "stop", "Stop services without removing them"),
     "start": Lazy("flota.cli.commands.service_running", "start", "Start stopped services"),

@@ -19,6 +19,7 @@ from flota.cli.session import Session, talks
         "flota service create --name web --replicas 3 -p 8080:80 nginx:1.27",
         "flota service create --name agent --mode global --mount type=bind,src=/var/log,dst=/logs,readonly busybox top",
         "flota service create --name once --mode replicated-job --replicas 10 --max-concurrent 2 busybox date",
+        "flota service create --name report --mode replicated-job --schedule '0 3 * * *' --time-zone Europe/Madrid app",
     ],
 )
 @create_options

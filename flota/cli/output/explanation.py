@@ -8,6 +8,7 @@ from flota.cli.output.tables import align
 from flota.client.human import since
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word
+from flota.specs.schedules import schedule_facts
 from flota.specs.service_tasks import at_rest, is_asleep
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict
 from flota.v1.objects_pb2 import Service, Task
@@ -44,6 +45,7 @@ def _service(service: Service) -> Iterable[str]:
     yield f"{spec.annotations.name}: {mode_words(service)}" + (
         ", stopped" if spec.stopped else ", asleep until a request comes" if is_asleep(service) else ""
     )
+    yield from (f"{title.lower()}: {text}" for title, text in schedule_facts(service))
     if service.waits_for:
         yield f"waits for {service.waits_for}"
     if service.update_status.state:

@@ -8,6 +8,7 @@ from flota.cli.output.pretty import Lines
 from flota.client.human import capital, since
 from flota.client.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
+from flota.specs.schedules import schedule_facts
 from flota.specs.service_tasks import is_asleep
 from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.lost_after import lost_after_text
@@ -44,6 +45,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
     elif mode == "replicated_job":
         lines.field("Max Concurrent", spec.replicated_job.max_concurrent, 1)
         lines.field("Total Completions", spec.replicated_job.total_completions, 1)
+    for title, text in schedule_facts(service):
+        lines.field(title, text)
     if spec.stopped:
         lines.field("Stopped", "true")
     if spec.HasField("sleep_after"):

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from flota.cli.output.tables import Column, print_rows
 from flota.client.human import natural, short_id, short_image
 from flota.client.summaries import mode_words, ports_text
-from flota.specs.service_tasks import is_asleep
+from flota.specs.schedules import instant_text, last_result, result_text
+from flota.specs.service_tasks import is_asleep, is_scheduled
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Service
 
@@ -19,6 +20,8 @@ COLUMNS = (
     Column("Image", "IMAGE"),
     Column("Ports", "PORTS"),
 )
+# In tables and JSON only if a listed service has a schedule; always for templates.
+_RUN_COLUMNS = (Column("NextRun", "NEXT RUN"), Column("LastResult", "LAST RESULT"))
 
 
 def print_services(
@@ -31,7 +34,20 @@ def print_services(
     """Print `services`, sorted by name; `statuses` are by service id. Raises BadFlag for a bad template."""
     ordered = sorted(services, key=lambda service: natural(service.spec.annotations.name))
     rows = [_row(service, statuses.get(service.id, ServiceStatus()), no_trunc) for service in ordered]
-    print_rows(COLUMNS, rows, form, quiet)
+    if any(map(is_scheduled, ordered)) or "{{" in (form or "").replace("{{json .}}", ""):
+        rows = [row | _runs(service) for row, service in zip(rows, ordered, strict=True)]
+        print_rows((*COLUMNS, *_RUN_COLUMNS), rows, form, quiet)
+    else:
+        print_rows(COLUMNS, rows, form, quiet)
+
+
+def _runs(service: Service) -> dict[str, str]:
+    status = service.schedule_status
+    last = last_result(status)
+    return {
+        "NextRun": instant_text(status.next_at) if status.HasField("next_at") else "",
+        "LastResult": result_text(last) if last is not None else "",
+    }
 
 
 def _row(service: Service, status: ServiceStatus, no_trunc: bool) -> dict[str, str]:
@@ -49,6 +65,9 @@ def replicas(service: Service, status: ServiceStatus) -> str:
     """3/3, followed by a maximum per node, the tasks that are not restarted, and a job's progress, if any."""
     text = f"{status.running_tasks}/{status.desired_tasks}"
     mode = service.spec.WhichOneof("mode")
+    if is_scheduled(service):
+        runs = service.schedule_status.HasField("active")
+        return f"{text} ({'stopped' if service.spec.stopped else 'running' if runs else 'scheduled'})"
     if mode == "replicated_job":
         return f"{text} ({status.completed_tasks}/{service.spec.replicated_job.total_completions} completed)"
     if mode == "global_job":

@@ -52,6 +52,8 @@ def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[st
         # A new driver does not take the old one's options.
         spec.task.log_driver.options.clear()
     set_scalars(spec, flags)
+    if flags.get("schedule") == "" or not spec.schedule.ByteSize():
+        spec.ClearField("schedule")
     change_lists(spec, flags, network_ids)
     _change_health(spec, flags)
 

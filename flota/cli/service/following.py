@@ -45,6 +45,10 @@ class FollowOptions(NamedTuple):
             print_object(told, self.form)
         else:
             click.echo(shown)
+            if service.schedule_status.HasField("next_at") and not (self.quiet or service.spec.stopped):
+                from flota.specs.schedules import instant_text
+
+                click.echo(f"Next run: {instant_text(service.schedule_status.next_at)}", err=True)
 
     async def wait(
         self,
@@ -61,7 +65,10 @@ class FollowOptions(NamedTuple):
         for name in (each.spec.annotations.name for each in services if each.update_status.state in paused):
             click.echo(f"Warning: the update of {name} stays paused; to go on: flota service resume {name}", err=True)
         services = [each for each in services if each.update_status.state not in paused]
-        if not self.detach:
+        # A change of a scheduled job starts nothing to wait for.
+        scheduled = [each for each in services if each.HasField("schedule_status") and not each.spec.stopped]
+        services = [each for each in services if each not in scheduled]
+        if not self.detach and (services or not scheduled):
             quiet = self.quiet or bool(self.form)
             await wait_for(
                 session, services, quiet, history, rollback_wanted=rollback_wanted, standstill=self.standstill

@@ -22,6 +22,13 @@ _TYPES = {"INTEGER": int, "FLOAT": float}
 _SERVICE_VALUES = (
     Setting("", "--replicas", "INTEGER", "Number of tasks."),
     Setting("", "--max-concurrent", "INTEGER", "Number of a job's tasks that run at the same time."),
+    Setting("schedule.cron", "--schedule", "CRON",
+        "Run a job at these times, such as '0 3 * * *' or @hourly, and not when it is deployed ('' = no schedule)."),
+    Setting("schedule.time_zone", "--time-zone", "ZONE", "Time zone of the schedule, such as Europe/Madrid (UTC)."),
+    Setting("schedule.overlap", "--overlap", "skip|queue|replace",
+        "What happens to a scheduled run while the one before is still going (skip)."),
+    Setting("schedule.time_limit", "--time-limit", "DURATION", "Stop a scheduled run after so long (0 = never)."),
+    Setting("schedule.catch_up", "--catch-up", "DURATION", "How late a scheduled run may start after an outage (1h)."),
     Setting("task.placement.max_replicas", "--replicas-max-per-node", "INTEGER",
         "Maximum number of tasks per node (0 = no limit)."),
     Setting("task.restart.condition", "--restart-condition", "none|on-failure|any",

@@ -85,6 +85,7 @@ _READERS: Mapping[str, Reader] = {
 }
 _OWN_READERS: Mapping[str, Reader] = {
     "lost_after": parse_lost_after,
+    "time_limit": lambda text: _duration(text) if text and parse_duration(text) else None,
     "memory_swap": _swap,
     "memory_swappiness": _swappiness,
     "sleep_after": lambda text: None if text in ("", "0") else _duration(text),

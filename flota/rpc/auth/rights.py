@@ -25,6 +25,7 @@ Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/Hold
 _OPERATOR = """
 Control/ResolveImage
 Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
+Control/RunService
 Control/PauseUpdate Control/ResumeUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
@@ -36,6 +37,7 @@ NodeDisks/GetDiskUsage
 # Exec and Attach among them: a container may have been given a hold on its node by an admin.
 _ADMIN = """
 Tasks/Exec Tasks/Attach
+Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade

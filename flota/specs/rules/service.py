@@ -20,6 +20,7 @@ from flota.specs.rules.names import (
     check_unique,
 )
 from flota.specs.rules.routes import check_routes
+from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
 from flota.specs.settings import SETTINGS
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
@@ -52,6 +53,7 @@ def check_service(spec: ServiceSpec) -> None:
         raise SpecError.of("balance", "balance", word(Balance, spec.balance), allowed)
     check_routes(spec)
     _check_sleep(spec)
+    check_schedule(spec)
     _check_dependencies(spec)
     _check_rebalance(spec)
     check_lost_after(spec.lost_after)

@@ -5,6 +5,7 @@ import warnings
 
 from flota.v1 import control_pb2 as flota_dot_v1_dot_control__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
+from flota.v1 import notifications_pb2 as flota_dot_v1_dot_notifications__pb2
 from flota.v1 import stack_pb2 as flota_dot_v1_dot_stack__pb2
 from flota.v1 import store_pb2 as flota_dot_v1_dot_store__pb2
 
@@ -106,6 +107,11 @@ class ControlStub:
                 '/flota.v1.Control/ResolveImage',
                 request_serializer=flota_dot_v1_dot_local__pb2.ResolveImageRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.ResolveImageResponse.FromString,
+                _registered_method=True)
+        self.RunService = channel.unary_unary(
+                '/flota.v1.Control/RunService',
+                request_serializer=flota_dot_v1_dot_control__pb2.RunServiceRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.RunServiceResponse.FromString,
                 _registered_method=True)
         self.RemoveService = channel.unary_unary(
                 '/flota.v1.Control/RemoveService',
@@ -237,6 +243,26 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.StackRun.FromString,
                 _registered_method=True)
+        self.CreateNotifier = channel.unary_unary(
+                '/flota.v1.Control/CreateNotifier',
+                request_serializer=flota_dot_v1_dot_notifications__pb2.CreateNotifierRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_notifications__pb2.CreateNotifierResponse.FromString,
+                _registered_method=True)
+        self.ListNotifiers = channel.unary_unary(
+                '/flota.v1.Control/ListNotifiers',
+                request_serializer=flota_dot_v1_dot_notifications__pb2.ListNotifiersRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_notifications__pb2.ListNotifiersResponse.FromString,
+                _registered_method=True)
+        self.RemoveNotifier = channel.unary_unary(
+                '/flota.v1.Control/RemoveNotifier',
+                request_serializer=flota_dot_v1_dot_notifications__pb2.RemoveNotifierRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_notifications__pb2.RemoveNotifierResponse.FromString,
+                _registered_method=True)
+        self.TestNotifier = channel.unary_unary(
+                '/flota.v1.Control/TestNotifier',
+                request_serializer=flota_dot_v1_dot_notifications__pb2.TestNotifierRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_notifications__pb2.TestNotifierResponse.FromString,
+                _registered_method=True)
         self.GetCluster = channel.unary_unary(
                 '/flota.v1.Control/GetCluster',
                 request_serializer=flota_dot_v1_dot_control__pb2.GetClusterRequest.SerializeToString,
@@ -360,6 +386,12 @@ class ControlServicer:
     def ResolveImage(self, request, context):
         """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own.
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RunService(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -521,6 +553,30 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateNotifier(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListNotifiers(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RemoveNotifier(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TestNotifier(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetCluster(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -637,6 +693,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ResolveImage,
                     request_deserializer=flota_dot_v1_dot_local__pb2.ResolveImageRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.ResolveImageResponse.SerializeToString,
+            ),
+            'RunService': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunService,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.RunServiceRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.RunServiceResponse.SerializeToString,
             ),
             'RemoveService': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveService,
@@ -767,6 +828,26 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.WatchStackRun,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.StackRun.SerializeToString,
+            ),
+            'CreateNotifier': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateNotifier,
+                    request_deserializer=flota_dot_v1_dot_notifications__pb2.CreateNotifierRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_notifications__pb2.CreateNotifierResponse.SerializeToString,
+            ),
+            'ListNotifiers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListNotifiers,
+                    request_deserializer=flota_dot_v1_dot_notifications__pb2.ListNotifiersRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_notifications__pb2.ListNotifiersResponse.SerializeToString,
+            ),
+            'RemoveNotifier': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveNotifier,
+                    request_deserializer=flota_dot_v1_dot_notifications__pb2.RemoveNotifierRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_notifications__pb2.RemoveNotifierResponse.SerializeToString,
+            ),
+            'TestNotifier': grpc.unary_unary_rpc_method_handler(
+                    servicer.TestNotifier,
+                    request_deserializer=flota_dot_v1_dot_notifications__pb2.TestNotifierRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_notifications__pb2.TestNotifierResponse.SerializeToString,
             ),
             'GetCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.GetCluster,
@@ -1182,6 +1263,33 @@ class Control:
             '/flota.v1.Control/ResolveImage',
             flota_dot_v1_dot_local__pb2.ResolveImageRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.ResolveImageResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunService(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/RunService',
+            flota_dot_v1_dot_control__pb2.RunServiceRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.RunServiceResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1884,6 +1992,114 @@ class Control:
             '/flota.v1.Control/WatchStackRun',
             flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.StackRun.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateNotifier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/CreateNotifier',
+            flota_dot_v1_dot_notifications__pb2.CreateNotifierRequest.SerializeToString,
+            flota_dot_v1_dot_notifications__pb2.CreateNotifierResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListNotifiers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ListNotifiers',
+            flota_dot_v1_dot_notifications__pb2.ListNotifiersRequest.SerializeToString,
+            flota_dot_v1_dot_notifications__pb2.ListNotifiersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveNotifier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/RemoveNotifier',
+            flota_dot_v1_dot_notifications__pb2.RemoveNotifierRequest.SerializeToString,
+            flota_dot_v1_dot_notifications__pb2.RemoveNotifierResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TestNotifier(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/TestNotifier',
+            flota_dot_v1_dot_notifications__pb2.TestNotifierRequest.SerializeToString,
+            flota_dot_v1_dot_notifications__pb2.TestNotifierResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ What people and tools ask of the cluster. Every update names the version it rest
 from collections import abc as _abc
 from flota.v1 import control_pb2 as _control_pb2
 from flota.v1 import local_pb2 as _local_pb2
+from flota.v1 import notifications_pb2 as _notifications_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import store_pb2 as _store_pb2
 from grpc import aio as _aio
@@ -51,6 +52,7 @@ class ControlStub:
     """Goes on with an update that a user or a failure has paused."""
     ResolveImage: _grpc.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]
     """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
+    RunService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RunServiceRequest, _control_pb2.RunServiceResponse]
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
@@ -78,6 +80,10 @@ class ControlStub:
     RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
     WatchStackRun: _grpc.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]
+    CreateNotifier: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.CreateNotifierRequest, _notifications_pb2.CreateNotifierResponse]
+    ListNotifiers: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.ListNotifiersRequest, _notifications_pb2.ListNotifiersResponse]
+    RemoveNotifier: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.RemoveNotifierRequest, _notifications_pb2.RemoveNotifierResponse]
+    TestNotifier: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.TestNotifierRequest, _notifications_pb2.TestNotifierResponse]
     GetCluster: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetClusterRequest, _control_pb2.GetClusterResponse]
     UpdateCluster: _grpc.UnaryUnaryMultiCallable[_control_pb2.UpdateClusterRequest, _control_pb2.UpdateClusterResponse]
     GetJoinTokens: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetJoinTokensRequest, _control_pb2.GetJoinTokensResponse]
@@ -108,6 +114,7 @@ class ControlAsyncStub(ControlStub):
     """Goes on with an update that a user or a failure has paused."""
     ResolveImage: _aio.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]  # type: ignore[assignment]
     """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
+    RunService: _aio.UnaryUnaryMultiCallable[_control_pb2.RunServiceRequest, _control_pb2.RunServiceResponse]  # type: ignore[assignment]
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
@@ -135,6 +142,10 @@ class ControlAsyncStub(ControlStub):
     RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
     RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
     WatchStackRun: _aio.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]  # type: ignore[assignment]
+    CreateNotifier: _aio.UnaryUnaryMultiCallable[_notifications_pb2.CreateNotifierRequest, _notifications_pb2.CreateNotifierResponse]  # type: ignore[assignment]
+    ListNotifiers: _aio.UnaryUnaryMultiCallable[_notifications_pb2.ListNotifiersRequest, _notifications_pb2.ListNotifiersResponse]  # type: ignore[assignment]
+    RemoveNotifier: _aio.UnaryUnaryMultiCallable[_notifications_pb2.RemoveNotifierRequest, _notifications_pb2.RemoveNotifierResponse]  # type: ignore[assignment]
+    TestNotifier: _aio.UnaryUnaryMultiCallable[_notifications_pb2.TestNotifierRequest, _notifications_pb2.TestNotifierResponse]  # type: ignore[assignment]
     GetCluster: _aio.UnaryUnaryMultiCallable[_control_pb2.GetClusterRequest, _control_pb2.GetClusterResponse]  # type: ignore[assignment]
     UpdateCluster: _aio.UnaryUnaryMultiCallable[_control_pb2.UpdateClusterRequest, _control_pb2.UpdateClusterResponse]  # type: ignore[assignment]
     GetJoinTokens: _aio.UnaryUnaryMultiCallable[_control_pb2.GetJoinTokensRequest, _control_pb2.GetJoinTokensResponse]  # type: ignore[assignment]
@@ -246,6 +257,13 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.ResolveImageResponse, _abc.Awaitable[_local_pb2.ResolveImageResponse]]:
         """Agent.ResolveImage of the leader's machine, for clients that have no worker of their own."""
+
+    @_abc_1.abstractmethod
+    def RunService(
+        self,
+        request: _control_pb2.RunServiceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.RunServiceResponse, _abc.Awaitable[_control_pb2.RunServiceResponse]]: ...
 
     @_abc_1.abstractmethod
     def RemoveService(
@@ -429,6 +447,34 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.WatchStackRunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_stack_pb2.StackRun], _abc.AsyncIterator[_stack_pb2.StackRun]]: ...
+
+    @_abc_1.abstractmethod
+    def CreateNotifier(
+        self,
+        request: _notifications_pb2.CreateNotifierRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_notifications_pb2.CreateNotifierResponse, _abc.Awaitable[_notifications_pb2.CreateNotifierResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListNotifiers(
+        self,
+        request: _notifications_pb2.ListNotifiersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_notifications_pb2.ListNotifiersResponse, _abc.Awaitable[_notifications_pb2.ListNotifiersResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def RemoveNotifier(
+        self,
+        request: _notifications_pb2.RemoveNotifierRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_notifications_pb2.RemoveNotifierResponse, _abc.Awaitable[_notifications_pb2.RemoveNotifierResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def TestNotifier(
+        self,
+        request: _notifications_pb2.TestNotifierRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_notifications_pb2.TestNotifierResponse, _abc.Awaitable[_notifications_pb2.TestNotifierResponse]]: ...
 
     @_abc_1.abstractmethod
     def GetCluster(

@@ -12,6 +12,8 @@
 |   | stacks, their revisions and runs; routers of labels, single sign-on and further options of routes; trusted
 |   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss`;
 |   | registry mirrors and insecure registries of the swarm |
+|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
+|   | schedules of jobs and their runs; notifiers |
 """
 
 LEVEL = 4

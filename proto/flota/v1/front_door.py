@@ -12,6 +12,8 @@ PURPOSE = "flota.front-door"
 CERTIFICATE, CHALLENGE, ACCOUNT, AUTHORITY, DNS = "certificate", "challenge", "account", "authority", "dns"
 # The key of an external account at the ACME server, KEY_ID:HMAC_KEY. Only managers read it.
 EAB = "eab"
+# The URL of a notifier. Only managers read it.
+NOTIFIER = "notifier"
 USERS, PAGE = "users", "page"
 # Configs with the middlewares and TLS options that Traefik's labels call NAME@file. Only managers read them.
 MIDDLEWARES = "middlewares"

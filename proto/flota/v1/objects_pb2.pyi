@@ -6,6 +6,7 @@ Once stored an object is never changed in place; a change is a new message with 
 """
 
 from collections import abc as _abc
+from flota.v1 import schedules_pb2 as _schedules_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from flota.v1 import users_pb2 as _users_pb2
@@ -552,6 +553,82 @@ class JobStatus(_message.Message):
 Global___JobStatus: _TypeAlias = JobStatus  # noqa: Y015
 
 @_typing.final
+class ScheduleStatus(_message.Message):
+    """ScheduleStatus is all that the leader decides a job's runs by."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLANNED_UNTIL_FIELD_NUMBER: _builtins.int
+    NEXT_AT_FIELD_NUMBER: _builtins.int
+    QUEUED_FIELD_NUMBER: _builtins.int
+    ACTIVE_FIELD_NUMBER: _builtins.int
+    ACTIVE_SPEC_FIELD_NUMBER: _builtins.int
+    ACTIVE_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    SUCCEEDED_AT_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    LABEL_ZONE_FIELD_NUMBER: _builtins.int
+    UNCHANGED_SINCE_FIELD_NUMBER: _builtins.int
+    label_zone: _builtins.str
+    """For swarm-cronjob's labels: the TZ of its service, when that was last seen."""
+    @_builtins.property
+    def planned_until(self) -> _timestamp_pb2.Timestamp:
+        """Every instant until then has been run, queued or recorded, or lay before the schedule."""
+
+    @_builtins.property
+    def next_at(self) -> _timestamp_pb2.Timestamp:
+        """Unset while the service is stopped, or has no schedule any longer."""
+
+    @_builtins.property
+    def queued(self) -> _timestamp_pb2.Timestamp:
+        """The instant whose run waits for the active one."""
+
+    @_builtins.property
+    def active(self) -> _schedules_pb2.JobRun: ...
+    @_builtins.property
+    def active_spec(self) -> _specs_pb2.ServiceSpec:
+        """The spec that the active run began with, if the service's has changed since."""
+
+    @_builtins.property
+    def active_spec_version(self) -> _types_pb2.Version: ...
+    @_builtins.property
+    def history(self) -> _containers.RepeatedCompositeFieldContainer[_schedules_pb2.JobRun]:
+        """The newest that are over, in the order in which they ended."""
+
+    @_builtins.property
+    def succeeded_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def owner(self) -> _users_pb2.Owner:
+        """Who changed the spec last: runs start while this user may change the service."""
+
+    @_builtins.property
+    def unchanged_since(self) -> _types_pb2.Version:
+        """Since this version only runs have changed the service, so an update may rest on any of them."""
+
+    def __init__(
+        self,
+        *,
+        planned_until: _timestamp_pb2.Timestamp | None = ...,
+        next_at: _timestamp_pb2.Timestamp | None = ...,
+        queued: _timestamp_pb2.Timestamp | None = ...,
+        active: _schedules_pb2.JobRun | None = ...,
+        active_spec: _specs_pb2.ServiceSpec | None = ...,
+        active_spec_version: _types_pb2.Version | None = ...,
+        history: _abc.Iterable[_schedules_pb2.JobRun] | None = ...,
+        succeeded_at: _timestamp_pb2.Timestamp | None = ...,
+        owner: _users_pb2.Owner | None = ...,
+        label_zone: _builtins.str = ...,
+        unchanged_since: _types_pb2.Version | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "active_spec", b"active_spec", "active_spec_version", b"active_spec_version", "next_at", b"next_at", "owner", b"owner", "planned_until", b"planned_until", "queued", b"queued", "succeeded_at", b"succeeded_at", "unchanged_since", b"unchanged_since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active", b"active", "active_spec", b"active_spec", "active_spec_version", b"active_spec_version", "history", b"history", "label_zone", b"label_zone", "next_at", b"next_at", "owner", b"owner", "planned_until", b"planned_until", "queued", b"queued", "succeeded_at", b"succeeded_at", "unchanged_since", b"unchanged_since"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScheduleStatus: _TypeAlias = ScheduleStatus  # noqa: Y015
+
+@_typing.final
 class Service(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -604,6 +681,7 @@ class Service(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     UPDATE_STATUS_FIELD_NUMBER: _builtins.int
     JOB_STATUS_FIELD_NUMBER: _builtins.int
+    SCHEDULE_STATUS_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
     REBALANCE_ASKED_FIELD_NUMBER: _builtins.int
     DECISIONS_FIELD_NUMBER: _builtins.int
@@ -634,6 +712,10 @@ class Service(_message.Message):
     def update_status(self) -> _types_pb2.UpdateStatus: ...
     @_builtins.property
     def job_status(self) -> Global___JobStatus: ...
+    @_builtins.property
+    def schedule_status(self) -> Global___ScheduleStatus:
+        """Set while only its schedule, or `service run`, starts its tasks."""
+
     @_builtins.property
     def rebalance_asked(self) -> _timestamp_pb2.Timestamp:
         """Move tasks until nodes have equally many; unset when that is done."""
@@ -672,6 +754,7 @@ class Service(_message.Message):
         endpoint: _types_pb2.Endpoint | None = ...,
         update_status: _types_pb2.UpdateStatus | None = ...,
         job_status: Global___JobStatus | None = ...,
+        schedule_status: Global___ScheduleStatus | None = ...,
         waits_for: _builtins.str = ...,
         rebalance_asked: _timestamp_pb2.Timestamp | None = ...,
         decisions: _abc.Iterable[_types_pb2.Decision] | None = ...,
@@ -680,9 +763,9 @@ class Service(_message.Message):
         asleep_since: _timestamp_pb2.Timestamp | None = ...,
         name_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

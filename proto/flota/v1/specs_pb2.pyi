@@ -7,6 +7,7 @@ stands in the object around it (objects.proto).
 
 from collections import abc as _abc
 from flota.v1 import routes_pb2 as _routes_pb2
+from flota.v1 import schedules_pb2 as _schedules_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
@@ -430,6 +431,7 @@ class ServiceSpec(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     SLEEP_AFTER_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
+    SCHEDULE_FIELD_NUMBER: _builtins.int
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
     """Unspecified = the cluster's."""
@@ -466,6 +468,10 @@ class ServiceSpec(_message.Message):
         """Without a request through its routes for so long its tasks stop; the next request waits until one runs. Unset = never."""
 
     @_builtins.property
+    def schedule(self) -> _schedules_pb2.Schedule:
+        """Of a job: it runs at these times, and not when it is created or changed."""
+
+    @_builtins.property
     def lost_after(self) -> Global___LostAfter:
         """Unset = the cluster's."""
 
@@ -486,11 +492,12 @@ class ServiceSpec(_message.Message):
         routes: _abc.Iterable[_routes_pb2.HttpRoute] | None = ...,
         sleep_after: _duration_pb2.Duration | None = ...,
         balance: _types_pb2.Balance.ValueType = ...,
+        schedule: _schedules_pb2.Schedule | None = ...,
         lost_after: Global___LostAfter | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015

@@ -5,6 +5,7 @@ What goes into the Raft log and into snapshots."""
 
 from collections import abc as _abc
 from flota.v1 import audit_pb2 as _audit_pb2
+from flota.v1 import notifications_pb2 as _notifications_pb2
 from flota.v1 import objects_pb2 as _objects_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import types_pb2 as _types_pb2
@@ -39,6 +40,7 @@ class Object(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     SERVICE_HISTORY_FIELD_NUMBER: _builtins.int
     AUDIT_PAGE_FIELD_NUMBER: _builtins.int
+    NOTIFIER_FIELD_NUMBER: _builtins.int
     STACK_FIELD_NUMBER: _builtins.int
     STACK_REVISION_FIELD_NUMBER: _builtins.int
     STACK_RUN_FIELD_NUMBER: _builtins.int
@@ -63,6 +65,8 @@ class Object(_message.Message):
     @_builtins.property
     def audit_page(self) -> _audit_pb2.AuditPage: ...
     @_builtins.property
+    def notifier(self) -> _notifications_pb2.Notifier: ...
+    @_builtins.property
     def stack(self) -> _stack_pb2.Stack: ...
     @_builtins.property
     def stack_revision(self) -> _stack_pb2.StoredRevision: ...
@@ -84,17 +88,18 @@ class Object(_message.Message):
         config: _objects_pb2.Config | None = ...,
         service_history: _objects_pb2.ServiceHistory | None = ...,
         audit_page: _audit_pb2.AuditPage | None = ...,
+        notifier: _notifications_pb2.Notifier | None = ...,
         stack: _stack_pb2.Stack | None = ...,
         stack_revision: _stack_pb2.StoredRevision | None = ...,
         stack_run: _stack_pb2.StackRun | None = ...,
         stack_batch: _stack_pb2.StackBatch | None = ...,
         volume_home: _objects_pb2.VolumeHome | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audit_page", b"audit_page", "cluster", b"cluster", "config", b"config", "kind", b"kind", "network", b"network", "node", b"node", "notifier", b"notifier", "secret", b"secret", "service", b"service", "service_history", b"service_history", "stack", b"stack", "stack_batch", b"stack_batch", "stack_revision", b"stack_revision", "stack_run", b"stack_run", "task", b"task", "volume_home", b"volume_home"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["node", "service", "task", "network", "cluster", "secret", "config", "service_history", "audit_page", "notifier", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 

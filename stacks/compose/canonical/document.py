@@ -86,6 +86,8 @@ _EXTENSION = fields(
         "max_concurrent": count(1, MAX_TASKS),
         "stopped": flag,
         "routes": unique_texts,
+        **dict.fromkeys(("schedule", "time_zone"), text),
+        **dict.fromkeys(("time_limit", "catch_up"), duration),
         "sleep_after": duration,
         "update_deadline": duration,
         "rollback_deadline": duration,

@@ -20,6 +20,12 @@ groups:
         annotations:
           summary: "The update of {{ $labels.service_name }} is {{ $labels.state }}"
           description: "flota service inspect --pretty {{ $labels.service_name }} says why."
+      - alert: ScheduledRunFailed
+        expr: flota_schedule_last_run_failed == 1 and on (instance) swarm_manager_leader == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The last run of {{ $labels.service_name }} has failed, or was missed"
+          description: "flota service runs {{ $labels.service_name }} says why."
       - alert: TasksFail
         expr: sum by (instance) (increase(flota_worker_tasks_ended_total{state=~"failed|rejected"}[10m])) > 5
         labels: {severity: warning}

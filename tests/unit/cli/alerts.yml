@@ -134,3 +134,16 @@ tests:
             exp_annotations:
               summary: Prometheus does not hear of new nodes any longer
               description: "The daemon of its node was started anew: flota service update --force on Prometheus' service."
+  - interval: 1m
+    input_series:
+      - {series: 'swarm_manager_leader{instance="m1"}', values: 1x5}
+      - {series: 'flota_schedule_last_run_failed{instance="m1", service_name="report"}', values: 0 0 1 1}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: ScheduledRunFailed, exp_alerts: []}
+      - eval_time: 3m
+        alertname: ScheduledRunFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: m1, service_name: report}
+            exp_annotations:
+              summary: The last run of report has failed, or was missed
+              description: flota service runs report says why.

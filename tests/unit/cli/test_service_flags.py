@@ -191,6 +191,11 @@ CREATE: list[tuple[str, str]] = [
     ("--lost-after 2m", "lost_after { duration { seconds: 120 } }"),
     ("--lost-after 0s", "lost_after { duration {} }"),
     ("--lost-after never", "lost_after { never: true }"),
+    (
+        "--schedule @daily --time-zone Asia/Tokyo --overlap queue --time-limit 1m --catch-up 2m",
+        'schedule { cron: "@daily" time_zone: "Asia/Tokyo" overlap: OVERLAP_QUEUE time_limit { seconds: 60 } '
+        "catch_up { seconds: 120 } }",
+    ),
     ("--sleep-after 15m", "sleep_after { seconds: 900 }"),
     ("--strategy binpack", in_task("placement { strategy: PLACEMENT_STRATEGY_BINPACK }")),
     (

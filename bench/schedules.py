@@ -1,0 +1,73 @@
+"""What schedules cost a leader: `python -m bench.schedules [--count N] [--json]`.
+
+A lab of a manager and a worker. The manager's processor time is measured while it is idle: empty, with N jobs that are
+due once a year, and with a notifier as well. Needs root.
+"""
+
+import argparse
+import json
+import os
+import time
+
+import grpc
+
+from bench.processor import used_seconds
+from flota.lab import Lab
+from flota.v1.control_pb2 import CreateServiceRequest
+from flota.v1.control_pb2_grpc import ControlStub
+from flota.v1.specs_pb2 import ServiceSpec
+
+GOAL_PERCENT = 5.0
+# Seconds. Longer than the loops' longest sleep, so that their periodic work is in it.
+_WINDOW, _SETTLE = 65.0, 5.0
+_ZONES = ("Europe/Madrid", "America/New_York", "Asia/Tokyo")
+
+
+def idle_percent(lab: Lab) -> float:
+    """Of one core, for all processes of the manager's machine."""
+    time.sleep(_SETTLE)
+    before, began = used_seconds(lab, "m1"), time.monotonic()
+    time.sleep(_WINDOW)
+    return 100 * (used_seconds(lab, "m1") - before) / (time.monotonic() - began)
+
+
+def create_jobs(lab: Lab, count: int) -> None:
+    month = (time.gmtime().tm_mon + 5) % 12 + 1
+    with grpc.insecure_channel(lab.nodes["m1"].host, [("grpc.default_authority", "localhost")]) as channel:
+        control = ControlStub(channel)
+        for number in range(count):
+            spec = ServiceSpec()
+            spec.annotations.name, spec.task.container.image = f"job{number}", "busybox:latest"
+            spec.replicated_job.SetInParent()
+            spec.schedule.cron = f"{number % 60} {number % 24} {number % 28 + 1} {month} *"
+            spec.schedule.time_zone = _ZONES[number % len(_ZONES)]
+            control.CreateService(CreateServiceRequest(spec=spec), timeout=60)
+
+
+def measure(count: int) -> dict[str, float]:
+    with Lab.up(f"b{os.getpid()}", managers=1, workers=1) as lab:
+        found = {"empty": idle_percent(lab)}
+        create_jobs(lab, count)
+        found["schedules"] = idle_percent(lab)
+        # Nothing is wrong, so nothing is sent there.
+        lab.nodes["m1"].flota("notify", "add", f"json://{lab.nodes['w1'].address}:9")
+        found["schedules_and_notifier"] = idle_percent(lab)
+        return found
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--count", type=int, default=1000, help="scheduled jobs (1000)")
+    parser.add_argument("--json", action="store_true", help="the figures for programs")
+    asked = parser.parse_args()
+    found = measure(asked.count)
+    if asked.json:
+        print(json.dumps({"percent_of_a_core": found, "goal_more_percent": GOAL_PERCENT}))
+        return
+    for what, percent in found.items():
+        print(f"{what.replace('_', ' '):<24}{percent:6.2f} % of a core ({percent - found['empty']:+.2f})")
+
+
+if __name__ == "__main__":
+    main()

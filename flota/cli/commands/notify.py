@@ -1,0 +1,130 @@
+"""`flota notify`: where the swarm reports trouble."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.completion import one_of
+from flota.cli.groups import Command, Group, Lazy
+from flota.cli.options import format_option, quiet_option
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.session import Session, talks
+from flota.specs.notifications import TOPICS, status_text, topics_text
+
+if TYPE_CHECKING:
+    from flota.v1.notifications_pb2 import Notifier
+
+_LAZY = {
+    "add": Lazy("flota.cli.commands.notify", "add", "Send notifications to a URL"),
+    "ls": Lazy("flota.cli.commands.notify", "ls", "List the notifiers"),
+    "alerts": Lazy("flota.cli.commands.notify", "alerts", "List what has been reported and is not over"),
+    "test": Lazy("flota.cli.commands.notify", "test", "Send a test message"),
+    "rm": Lazy("flota.cli.commands.notify", "rm", "Remove notifiers"),
+}
+# More than the managers accept.
+_MOST_READ = 1 << 16
+
+
+@click.group(cls=Group, lazy=_LAZY)
+def notify() -> None:
+    """Send notifications of trouble to chat, mail or a webhook."""
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota notify add ntfys://ntfy.example.com/swarm",
+        "flota notify add --name pager --on node,disk jsons://hooks.example.com/flota",
+        "flota notify add - < slack-url.txt",
+    ],
+)
+@click.option("--name", default="", metavar="NAME", help="Name of the notifier (default: the URL's scheme).")
+@click.option(
+    "--on",
+    multiple=True,
+    metavar="TOPIC,…",
+    help=f"Only these: {', '.join(TOPICS)} (all).",
+    shell_complete=one_of(TOPICS),
+)
+@click.argument("url")
+@talks
+async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> None:
+    """Report trouble to URL, once when it begins and once when it is over. - reads the URL from standard input.
+
+    URL has one of the forms of Apprise. It is stored as a secret, and never shown.
+    """
+    from flota.v1.notifications_pb2 import CreateNotifierRequest
+
+    url = (sys.stdin.buffer.read(_MOST_READ).decode(errors="replace") if url == "-" else url).strip()
+    topics = [topic.strip() for given in on for topic in given.split(",")]
+    made = await session.control.CreateNotifier(CreateNotifierRequest(name=name, url=url, topics=topics))
+    click.echo(made.notifier.name)
+
+
+async def _listed(session: Session) -> list[Notifier]:
+    from flota.v1.notifications_pb2 import ListNotifiersRequest
+
+    return sorted((await session.control.ListNotifiers(ListNotifiersRequest())).notifiers, key=lambda one: one.name)
+
+
+@click.command(cls=Command, examples=["flota notify ls"])
+@format_option
+@quiet_option("Print only the names.")
+@talks
+async def ls(session: Session, form: str | None, quiet: bool) -> None:
+    """List the notifiers, and whether their messages are delivered."""
+    from flota.client.human import since
+
+    columns = [Column(title.title().replace(" ", ""), title) for title in ("NAME", "URL", "ON", "LAST SENT", "STATUS")]
+    rows = [
+        {
+            "Name": one.name,
+            "Url": f"{one.scheme}://…",
+            "On": topics_text(one),
+            "LastSent": since(one.sent_at) if one.HasField("sent_at") else "never",
+            "Status": status_text(one),
+        }
+        for one in await _listed(session)
+    ]
+    print_rows(columns, rows, form, quiet, key="Name")
+
+
+@click.command(cls=Command, examples=["flota notify alerts"])
+@format_option
+@talks
+async def alerts(session: Session, form: str | None) -> None:
+    """List what has been reported to any notifier and is not over, oldest first."""
+    from flota.client.human import since
+
+    reported = {key: alert for one in await _listed(session) for key, alert in one.alerts.items() if alert.reported}
+    rows = [
+        {"Topic": key.partition("/")[0], "Since": since(alert.since), "Text": alert.text}
+        for key, alert in sorted(reported.items(), key=lambda item: (item[1].since.seconds, item[0]))
+    ]
+    print_rows([Column(field, field.upper()) for field in ("Topic", "Since", "Text")], rows, form)
+
+
+@click.command(cls=Command, examples=["flota notify test slack"])
+@click.argument("name")
+@talks
+async def test(session: Session, name: str) -> None:
+    """Have the leader send a message to the notifier NAME now. Fails if it is not delivered."""
+    from flota.v1.notifications_pb2 import TestNotifierRequest
+
+    await session.control.TestNotifier(TestNotifierRequest(name=name))
+    click.echo(name)
+
+
+@click.command(cls=Command, examples=["flota notify rm slack"])
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@talks
+async def rm(session: Session, names: tuple[str, ...]) -> None:
+    """Remove notifiers, and the secrets with their URLs."""
+    from flota.v1.notifications_pb2 import RemoveNotifierRequest
+
+    for name in names:
+        await session.control.RemoveNotifier(RemoveNotifierRequest(name=name))
+        click.echo(name)

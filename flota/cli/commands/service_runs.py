@@ -1,0 +1,128 @@
+"""`flota service run` and `runs`: start a run of a scheduled job, list its runs, show their logs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import FAILED, CommandFailed
+from flota.cli.groups import Command
+from flota.cli.options import format_option, quiet_option
+from flota.cli.session import Session, talks
+from flota.client import lookup
+
+if TYPE_CHECKING:
+    from flota.v1.objects_pb2 import Service, Task
+    from flota.v1.schedules_pb2 import JobRun
+
+# As timeout(1).
+TIMED_OUT = 124
+
+
+@click.command(cls=Command, examples=["flota service run report", "flota service run --detach report"])
+@click.option("-d", "--detach", is_flag=True, help="Print the name of the run, and do not wait for it.")
+@quiet_option("Do not show the run's output.")
+@click.argument("service", shell_complete=completion.services)
+@talks
+async def run(session: Session, service: str, detach: bool, quiet: bool) -> None:
+    """Run the scheduled job SERVICE now, wait for its end, show its output and exit with its status.
+
+    The status is 124 for a run that reached its time limit. The run goes on if this command is interrupted.
+    """
+    from flota.client.runs import tasks_of_run, wait_for_run
+    from flota.specs.schedules import run_name, state_word
+    from flota.v1.control_pb2 import RunServiceRequest
+    from flota.v1.schedules_pb2 import JobRun
+
+    found = await lookup.service(session, service)
+    started = (await session.control.RunService(RunServiceRequest(service_id=found.id))).service
+    name = run_name(started.schedule_status.active)
+    if detach:
+        click.echo(name)
+        return
+    if not quiet:
+        click.echo(f"Run {name} of {service} has started", err=True)
+    result = await wait_for_run(session, started)
+    if not quiet and (tasks := await tasks_of_run(session, found.id, result)):
+        await _show_logs(session, tasks)
+    if result.state != JobRun.STATE_SUCCEEDED:
+        status = result.exit_code if 0 < result.exit_code < 256 else FAILED
+        text = f"run {name} of {service} {state_word(result)}: {result.message}"
+        raise CommandFailed(text, TIMED_OUT if result.state == JobRun.STATE_TIMED_OUT else status)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota service runs report",
+        "flota service runs --logs last report",
+        "flota service runs --logs 2027-03-28T01:00:00Z report",
+    ],
+)
+@click.option("--logs", "logs_of", metavar="RUN", help="Show the output of this run; last = the newest that started.")
+@format_option
+@quiet_option("Print only the names of the runs.")
+@click.argument("service", shell_complete=completion.services)
+@talks
+async def runs(session: Session, service: str, logs_of: str | None, form: str | None, quiet: bool) -> None:
+    """List the runs of the scheduled job SERVICE, newest first, with the planned instants that got none."""
+    from flota.cli.output.tables import Column, print_rows
+    from flota.specs.schedules import all_runs
+
+    found = await lookup.service(session, service)
+    if not found.HasField("schedule_status"):
+        raise CommandFailed(f"service {service} has no schedule; its tasks: flota service ps {service}")
+    known = all_runs(found.schedule_status)
+    if logs_of is not None:
+        await _show_logs(session, await _tasks_named(session, found, known, logs_of))
+        return
+    columns = [Column(field, field.upper()) for field in ("Run", "Started", "Duration", "Result", "Reason")]
+    print_rows(columns, map(_row, known), form, quiet, {"State": "STATE", "ExitCode": "EXIT CODE"}, key="Run")
+
+
+def _row(run: JobRun) -> dict[str, object]:
+    from flota.client.human import seconds_of, since
+    from flota.specs.schedules import result_text, run_name, state_word
+    from flota.specs.syntax.units import NANO, format_duration
+
+    started = run.HasField("started_at")
+    took = (seconds_of(run.ended_at) if run.HasField("ended_at") else time.time()) - seconds_of(run.started_at)
+    return {
+        "Run": run_name(run),
+        "Started": since(run.started_at) if started else "",
+        "Duration": format_duration(max(1, round(took)) * NANO) if started else "",
+        "Result": result_text(run),
+        "Reason": run.message,
+        "State": state_word(run),
+        "ExitCode": run.exit_code,
+    }
+
+
+async def _tasks_named(session: Session, service: Service, known: Sequence[JobRun], wanted: str) -> list[Task]:
+    from flota.client.runs import tasks_of_run
+    from flota.specs.schedules import run_name
+
+    name = service.spec.annotations.name
+    started = [run for run in known if run.HasField("started_at") and wanted in ("last", run_name(run))]
+    if not started:
+        raise CommandFailed(f"service {name} has no run {wanted!r} that started; its runs: flota service runs {name}")
+    run = max(started, key=lambda run: run.iteration)
+    if tasks := await tasks_of_run(session, service.id, run):
+        return tasks
+    raise CommandFailed(
+        f"run {run_name(run)} of {name} has no tasks: older ones go, see swarm update --task-history-limit"
+    )
+
+
+async def _show_logs(session: Session, tasks: Sequence[Task]) -> None:
+    from flota.cli.commands.service_logs import show_logs
+
+    await show_logs(
+        session, task_ids=[task.id for task in tasks], largest=max(task.slot for task in tasks), raw=len(tasks) == 1,
+        follow=False, tail="all", since=None, until=None, timestamps=False, no_task_ids=False, no_resolve=False,
+        no_trunc=False, details=False,
+    )  # fmt: skip

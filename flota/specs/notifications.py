@@ -1,0 +1,26 @@
+"""The topics of notifications, and a notifier's state in words. Shared by managers and clients."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from flota.v1.notifications_pb2 import Notifier
+
+# For `notify add --on`. Each has its check in manager/controllers/notifications/conditions.py.
+TOPICS = ("node", "replicas", "deploy", "run", "certificate", "disk")
+
+
+def topics_text(notifier: Notifier) -> str:
+    return ",".join(notifier.topics) or "all"
+
+
+def status_text(notifier: Notifier) -> str:
+    waiting = f" ({len(notifier.outbox)} waiting)" if notifier.outbox else ""
+    return (f"failing: {notifier.error}" if notifier.error else "ok") + waiting
+
+
+def open_alerts(notifier: Notifier) -> list[str]:
+    """What has been reported and is not over, oldest first."""
+    alerts = sorted(notifier.alerts.values(), key=lambda alert: (alert.since.seconds, alert.text))
+    return [alert.text for alert in alerts if alert.reported]

@@ -1,0 +1,136 @@
+"""A service's schedule, from its spec or from swarm-cronjob's labels, and the words for its runs. Pure."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.specs.syntax.units import format_duration, nanoseconds_of
+from flota.specs.words import word
+from flota.v1.objects_pb2 import ScheduleStatus, Service
+from flota.v1.schedules_pb2 import JobRun, Schedule
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.types_pb2 import RestartPolicy
+
+CATCH_UP_SECONDS = 3600
+# Of each task of a run, unless the restart policy has a maximum.
+RETRIES = 2
+ENABLE, CRON, SKIP_RUNNING, REPLICAS = (
+    f"swarm.cronjob.{name}" for name in ("enable", "schedule", "skip-running", "replicas")
+)
+# swarm-cronjob reads its switches with Go's ParseBool.
+TRUE, FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
+FAILURES = (JobRun.STATE_FAILED, JobRun.STATE_TIMED_OUT, JobRun.STATE_MISSED, JobRun.STATE_REFUSED)
+
+
+def is_enabled_by_labels(spec: ServiceSpec) -> bool:
+    """A schedule in the spec wins over the labels."""
+    return spec.annotations.labels.get(ENABLE) in TRUE and not spec.HasField("schedule")
+
+
+def asks_for_runs(spec: ServiceSpec) -> bool:
+    """Whether a service with this spec becomes a scheduled job.
+
+    swarm-cronjob's labels are also used to restart a server every night. As a job it would be down until then.
+    """
+    if not is_enabled_by_labels(spec):
+        return spec.HasField("schedule")
+    is_server = spec.replicated.replicas > 0 or spec.HasField("global")
+    return not is_server or spec.task.restart.condition != RestartPolicy.CONDITION_ANY
+
+
+def schedule_of(service: Service) -> Schedule | None:
+    """The schedule that holds for a service; None if it has none (any longer)."""
+    spec = service.spec
+    if spec.HasField("schedule"):
+        return spec.schedule
+    if not service.HasField("schedule_status") or not is_enabled_by_labels(spec):
+        return None
+    labels = spec.annotations.labels
+    cron = labels.get(CRON, "").strip()
+    return Schedule(
+        cron=cron,
+        time_zone="" if cron.startswith(("CRON_TZ=", "TZ=")) else service.schedule_status.label_zone,
+        overlap=Schedule.OVERLAP_SKIP if labels.get(SKIP_RUNNING) in TRUE else Schedule.OVERLAP_REPLACE,
+    )
+
+
+def label_replicas(labels: Mapping[str, str]) -> int:
+    """0 if the label is no number."""
+    text = labels.get(REPLICAS, "1")
+    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
+
+
+def is_swarm_cronjob(spec: ServiceSpec) -> bool:
+    """Whether the service runs swarm-cronjob itself."""
+    return spec.task.container.image.partition("@")[0].rpartition("/")[2].partition(":")[0] == "swarm-cronjob"
+
+
+def schedule_warnings(service: Service) -> list[str]:
+    name = service.spec.annotations.name
+    if is_enabled_by_labels(service.spec) and not service.HasField("schedule_status"):
+        why = "the swarm is below feature level 4"
+        if not asks_for_runs(service.spec):
+            why = "it is restarted whenever it ends; for a job, set the restart condition none or on-failure"
+        return [f"flota does not follow the swarm-cronjob labels of {name}: {why}"]
+    if service.HasField("schedule_status") and schedule_of(service) is None:
+        return [f"{name} has no schedule now; to start it: flota service run {name}"]
+    return []
+
+
+def instant_text(at: Timestamp) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at.seconds))
+
+
+def run_name(run: JobRun) -> str:
+    """Its planned instant in UTC, or manual-NUMBER."""
+    return instant_text(run.planned_at) if run.HasField("planned_at") else f"manual-{run.iteration}"
+
+
+def state_word(run: JobRun) -> str:
+    return word(JobRun.State, run.state).replace("-", " ")
+
+
+def result_text(run: JobRun) -> str:
+    """succeeded, failed (3), skipped (4 times)"""
+    if run.repeats:
+        return f"{state_word(run)} ({run.repeats + 1} times)"
+    return f"{state_word(run)} ({run.exit_code})" if run.exit_code else state_word(run)
+
+
+def all_runs(status: ScheduleStatus) -> list[JobRun]:
+    """The history and the active run, newest first."""
+    runs = [*status.history, *([status.active] if status.HasField("active") else [])]
+    return sorted(runs, key=lambda run: (run.planned_at.seconds or run.started_at.seconds, run.iteration), reverse=True)
+
+
+def last_result(status: ScheduleStatus) -> JobRun | None:
+    """The run that ended last. A skipped instant says nothing about the job."""
+    return next((run for run in reversed(status.history) if run.state != JobRun.STATE_SKIPPED), None)
+
+
+def schedule_facts(service: Service) -> list[tuple[str, str]]:
+    """Titles and texts for `service inspect`, `service explain` and the dashboard; none without runs."""
+    if not service.HasField("schedule_status"):
+        return []
+    status, schedule = service.schedule_status, schedule_of(service)
+    facts = [("Schedule", "none: it runs only with `service run`")]
+    if schedule is not None:
+        zone = "" if "TZ=" in schedule.cron else f" ({schedule.time_zone or 'UTC'})"
+        source = "" if service.spec.HasField("schedule") else ", from swarm-cronjob's labels"
+        facts = [("Schedule", f"{schedule.cron}{zone}{source}"), ("Overlap", word(Schedule.Overlap, schedule.overlap))]
+        for title, field in (("Time Limit", schedule.time_limit), ("Catch Up", schedule.catch_up)):
+            facts += [(title, format_duration(nanoseconds_of(field)))] if field.ByteSize() else []
+    if status.HasField("active"):
+        facts.append(("Active Run", f"{run_name(status.active)}, since {instant_text(status.active.started_at)}"))
+    if status.HasField("queued"):
+        facts.append(("Queued Run", instant_text(status.queued)))
+    if status.HasField("next_at"):
+        facts.append(("Next Run", instant_text(status.next_at)))
+    if (last := last_result(status)) is not None:
+        facts.append(
+            ("Last Run", f"{run_name(last)} {state_word(last)}" + (f": {last.message}" if last.message else ""))
+        )
+    return facts

@@ -1,0 +1,58 @@
+"""Notifiers: create, list, remove, and send a test message."""
+
+from typing import Any
+
+from flota.manager.control.base import ControlBase
+from flota.manager.controllers.notifications import delivery
+from flota.manager.controllers.notifications.decide import Message
+from flota.manager.operations import notifiers
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
+from flota.specs.notifications import topics_text
+from flota.v1.notifications_pb2 import (
+    CreateNotifierRequest,
+    CreateNotifierResponse,
+    ListNotifiersRequest,
+    ListNotifiersResponse,
+    RemoveNotifierRequest,
+    RemoveNotifierResponse,
+    TestNotifierRequest,
+    TestNotifierResponse,
+)
+
+
+class Notifiers(ControlBase):
+    """The calls about notifiers."""
+
+    async def CreateNotifier(self, request: CreateNotifierRequest, context: Any) -> CreateNotifierResponse:
+        """Raises InvalidArgument, AlreadyExists, FailedPrecondition."""
+        id, name, url, topics = self._id_for(request), request.name, request.url, request.topics
+        scheme = notifiers.check_request(name, url, topics)
+        try:
+            if error := await delivery.url_error(url):
+                hint = "; a plain webhook is json:// or jsons://" if scheme.startswith("http") else ""
+                raise InvalidArgument.of("URL", f"{scheme}://…", error.rstrip(".") + hint)
+        except delivery.NoAnswer as silence:
+            raise FailedPrecondition(f"the URL cannot be checked: {silence}") from None
+        made = await self._operate(lambda tx, op: notifiers.create_notifier(tx, op, id, name, url, topics))
+        return CreateNotifierResponse(notifier=made)
+
+    async def ListNotifiers(self, request: ListNotifiersRequest, context: Any) -> ListNotifiersResponse:
+        """All, without their URLs."""
+        return ListNotifiersResponse(notifiers=(await self._fresh()).notifiers)
+
+    async def RemoveNotifier(self, request: RemoveNotifierRequest, context: Any) -> RemoveNotifierResponse:
+        """Raises NotFound."""
+        await self._operate(lambda tx, op: notifiers.remove_notifier(tx, op, request.name))
+        return RemoveNotifierResponse()
+
+    async def TestNotifier(self, request: TestNotifierRequest, context: Any) -> TestNotifierResponse:
+        """Raises NotFound, FailedPrecondition (it was not delivered)."""
+        with self._operations.begin(current_caller()) as op:
+            tx = await op.trial()
+            notifier = notifiers.named(tx, request.name)
+            url = notifiers.url_of(tx, op, notifier)
+        body = f"Notifier {notifier.name} works. Its topics: {topics_text(notifier)}."
+        if error := await delivery.deliver(url, Message("flota: test", body, "info")):
+            raise FailedPrecondition(f"the message to {notifier.name} was not delivered: {error}")
+        return TestNotifierResponse()

@@ -1,0 +1,116 @@
+"""The leader's loop for notifications: one task keeps the notifiers' alerts up to date, others send their outboxes.
+
+A notice is stored before it is sent, and removed after. So none is lost; one is sent twice only if the leader fails
+between the receiver's answer and that removal.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+
+import structlog
+from prometheus_client import Counter
+
+from flota.base.background import TaskGroup
+from flota.manager.access.owners import caller_of
+from flota.manager.controllers.notifications import conditions, delivery
+from flota.manager.controllers.notifications.decide import after_delivery, decide, message_of, send_at
+from flota.manager.operations import Operations, notifiers
+from flota.manager.store import StoreError, WatchClosed, Watcher
+from flota.manager.watch_loop import RETRY_DELAY
+from flota.rpc.errors import FlotaError, PermissionDenied
+from flota.v1.notifications_pb2 import Notifier
+
+_log = structlog.get_logger("notifications")
+MESSAGES = Counter("flota_notifications_total", "Messages to notifiers: sent or failed.", ["notifier", "result"])
+# Seconds between looks at the swarm: at least, and at most (certificates end without a change of the store).
+_PAUSE, _PERIOD = 1.0, 60.0
+# A look at a large swarm takes a while; the pause after it is so many times as long.
+_REST = 20
+# Child processes at a time.
+_SENDERS = 4
+
+
+class Notifications:
+    """A loop of the leader."""
+
+    name = "notifications"
+
+    def __init__(self, operations: Operations, deliver: delivery.Deliver = delivery.deliver) -> None:
+        self._operations, self._store, self._clock = operations, operations.store, operations.clock
+        self._deliver = deliver
+        self._sending: set[str] = set()
+        self._senders = asyncio.Semaphore(_SENDERS)
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        async with TaskGroup() as group:
+            while True:
+                # Without a notifier, nothing else is watched.
+                with suppress(WatchClosed), self._store.watch("notifier") as changes:
+                    while not len(self._store.notifiers):
+                        await changes.next()
+                with suppress(WatchClosed), self._store.watch() as changes:
+                    while len(self._store.notifiers):
+                        await self._round(group, changes)
+
+    async def _round(self, group: TaskGroup, changes: Watcher) -> None:
+        changes.take()
+        began = self._clock.now()
+        topics = {topic for notifier in self._store.notifiers for topic in notifier.topics or conditions.CHECKS}
+        found = await conditions.look(self._store, began, topics)
+        pause = min(_PERIOD, max(_PAUSE, (self._clock.now() - began) * _REST))
+        wake_at = began + _PERIOD
+        for notifier in self._store.notifiers:
+            changed, due = decide(notifier, found, self._clock.now())
+            wake_at = min(wake_at, due)
+            if changed != notifier:
+                await self._write(notifier, lambda stored: decide(stored, found, self._clock.now())[0])
+            stored = self._store.notifiers.get(notifier.id)
+            due = math.inf if stored is None or stored.id in self._sending else send_at(stored)
+            if due <= self._clock.now():
+                self._sending.add(notifier.id)
+                group.create_task(self._send(notifier.id))
+            else:
+                wake_at = min(wake_at, due)
+        await asyncio.sleep(pause)
+        if not changes.take():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(_PERIOD, wake_at - self._clock.now())):
+                    await changes.next()
+
+    async def _send(self, notifier_id: str) -> None:
+        try:
+            async with self._senders:
+                # A leader that has been deposed without knowing it must not send what the new one sends.
+                await self._store.catch_up()
+                sent = self._store.notifiers.get(notifier_id)
+                if sent is None or not sent.outbox:
+                    return
+                error = await self._send_as_owner(sent)
+            MESSAGES.labels(sent.name, "failed" if error else "sent").inc()
+            if error:
+                _log.warning("a notification was not delivered", notifier=sent.name, reason=error)
+            await self._write(sent, lambda stored: after_delivery(stored, sent, error, self._clock.now()))
+        except (FlotaError, StoreError) as error:
+            _log.info("no notification is sent now", reason=str(error))
+        finally:
+            self._sending.discard(notifier_id)
+
+    async def _send_as_owner(self, notifier: Notifier) -> str:
+        try:
+            with self._operations.begin(caller_of(notifier.owner)) as op:
+                url = notifiers.url_of(self._store.trial(), op, notifier)
+        except PermissionDenied as error:
+            return str(error)
+        return await self._deliver(url, message_of(notifier))
+
+    async def _write(self, notifier: Notifier, change: Callable[[Notifier], Notifier]) -> None:
+        """Until it is committed: to give up after a delivery would repeat the message."""
+        while True:
+            try:
+                return await self._store.update(lambda tx: notifiers.change_state(tx, notifier.id, change))
+            except (FlotaError, StoreError) as error:
+                _log.info("cannot store a notifier's state yet", reason=str(error))
+                await asyncio.sleep(RETRY_DELAY)

@@ -1,0 +1,65 @@
+"""The child process that checks a URL, or sends one message to it, with Apprise.
+
+It reads one JSON object from standard input, so that the URL is in no list of processes, and answers with one. Apprise
+blocks, and takes tens of megabytes: neither belongs into the manager.
+"""
+
+import json
+import logging
+import re
+import signal
+import sys
+from urllib.parse import unquote
+
+import apprise
+
+# Seconds; the manager gives up earlier.
+_LONGEST_LIFE = 90
+
+
+class _Reasons(logging.Handler):
+    """Apprise says only in its log why it has failed."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.last = ""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.last = record.getMessage()
+
+
+def without_secrets(text: str, url: str) -> str:
+    """Any part of a URL after its scheme may be a token."""
+    rest = url.partition("://")[2] or url
+    parts = {part for form in (rest, unquote(rest)) for part in re.split(r"[/:@?&=#,\s]+", form) if len(part) > 3}
+    for part in sorted(parts, key=len, reverse=True):
+        text = text.replace(part, "…")
+    return " ".join(text.split())
+
+
+def answer(job: dict[str, str]) -> str:
+    """Why it has failed; empty = it has not."""
+    reasons, logger = _Reasons(), logging.getLogger("apprise")
+    logger.addHandler(reasons)
+    logger.propagate = False
+    receivers = apprise.Apprise(asset=apprise.AppriseAsset(app_id="flota", app_desc="flota", async_mode=False))
+    if not receivers.add(job["url"]):
+        return reasons.last or "Apprise does not know this form"
+    if len(receivers) != 1:
+        return "one URL is needed"
+    if "body" in job and not receivers.notify(
+        job["body"], job["title"], apprise.NotifyType(job["kind"]), apprise.NotifyFormat.TEXT
+    ):
+        return reasons.last or "the receiver did not accept the message"
+    return ""
+
+
+def main() -> None:
+    # It ends by itself if the manager has died meanwhile.
+    signal.alarm(_LONGEST_LIFE)
+    job = json.load(sys.stdin)
+    print(json.dumps({"error": without_secrets(answer(job), job["url"])[:1000]}))
+
+
+if __name__ == "__main__":
+    main()

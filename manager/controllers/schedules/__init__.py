@@ -1,0 +1,1 @@
+"""Scheduled jobs: `decide` starts and ends runs, `outcome` judges their tasks, `loop` watches and commits."""

@@ -1,0 +1,146 @@
+"""Which runs of a scheduled job begin and end now. Pure.
+
+An instant is used up (`planned_until`) in the same write that starts, queues or records its run, so no two leaders can
+both start it, and none can lose it.
+"""
+
+import math
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds
+from flota.manager.controllers.schedules.outcome import outcome_of
+from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
+from flota.manager.operations import runs
+from flota.manager.store import ReadTables
+from flota.specs.errors import BadValue, SpecError
+from flota.specs.rules.schedules import check_schedule
+from flota.specs.schedules import CATCH_UP_SECONDS, asks_for_runs, run_name, schedule_of
+from flota.specs.service_tasks import is_scheduled
+from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.v1.objects_pb2 import ScheduleStatus, Service
+from flota.v1.schedules_pb2 import JobRun, Schedule
+
+# Seconds. A clock that goes back by more was wrong before, and the schedule follows it, as in Debian's cron.
+_CLOCK_CORRECTION = 3 * 3600
+
+
+@dataclass(frozen=True)
+class Decision:
+    # The service with its new status; None = as it is.
+    changed: Service | None = None
+    # When to decide again even if nothing happens (wall seconds).
+    wake_at: float = math.inf
+
+
+def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.0, refusal: str = "") -> Decision:
+    """`found_by`: from when on every worker can have reported to this leader. Until then a run that looks active may be
+    over, so nothing is skipped, replaced or timed out. `refusal`: why the schedule's owner may not start a run.
+    """
+    if not is_scheduled(stored) and not _can_be_taken_over(stored, tables):
+        return Decision()
+    service = Service()
+    service.CopyFrom(stored)
+    if not is_scheduled(service):
+        runs.take_over(tables, service, now)
+    status = service.schedule_status
+    wake_at = _watch_active(service, tables, now, found_by) if status.HasField("active") else math.inf
+    if status.HasField("queued") and not status.HasField("active"):
+        planned = status.queued.seconds
+        status.ClearField("queued")
+        _start(service, now, planned, refusal)
+    try:
+        _follow_zone_and_clock(service, tables, now)
+        if _due_at(status, found_by) <= now:
+            _take_instant(service, now, refusal)
+    except BadValue as error:
+        runs.pass_over(status, JobRun.STATE_REFUSED, int(now), error.of("schedule"))
+        status.next_at.seconds = int(now) + CATCH_UP_SECONDS
+    return Decision(service if service != stored else None, min(wake_at, _due_at(status, found_by)))
+
+
+def _known_from(status: ScheduleStatus, found_by: float) -> float:
+    """From when on the store is up to date about the active run."""
+    is_inherited = status.HasField("active") and seconds(status.active.started_at) < found_by - LEADER_FOUND_WITHIN
+    return found_by if is_inherited else 0.0
+
+
+def _due_at(status: ScheduleStatus, found_by: float) -> float:
+    return max(status.next_at.seconds, _known_from(status, found_by)) if status.HasField("next_at") else math.inf
+
+
+def _can_be_taken_over(service: Service, tables: ReadTables) -> bool:
+    """Whether it has valid labels of swarm-cronjob from before feature level 4."""
+    if not asks_for_runs(service.spec) or not runs.is_supported(tables):
+        return False
+    try:
+        check_schedule(service.spec)
+    except SpecError:
+        return False
+    return True
+
+
+def _watch_active(service: Service, tables: ReadTables, now: float, found_by: float) -> float:
+    """End the active run if it is over; else return when to look at it again."""
+    status = service.schedule_status
+    if service.spec.stopped:
+        runs.end_run(status, JobRun.STATE_CANCELLED, now, "the service was stopped")
+        return math.inf
+    outcome = outcome_of(service, tables, now)
+    if outcome.state != JobRun.STATE_RUNNING:
+        runs.end_run(status, outcome.state, now, outcome.message, outcome.exit_code)
+        return math.inf
+    limit = nanoseconds_of(service.spec.schedule.time_limit)
+    ends_at = (
+        max(seconds(status.active.started_at) + limit / NANO, _known_from(status, found_by)) if limit else math.inf
+    )
+    if ends_at <= now:
+        runs.end_run(status, JobRun.STATE_TIMED_OUT, now, f"stopped at its time limit of {format_duration(limit)}")
+        return math.inf
+    return min(ends_at, outcome.look_at)
+
+
+def _follow_zone_and_clock(service: Service, tables: ReadTables, now: float) -> None:
+    status = service.schedule_status
+    if seconds(status.planned_until) > now + _CLOCK_CORRECTION:
+        runs.plan_after(status, runs.cron_of(service), now)
+    zone = None if service.spec.HasField("schedule") else runs.label_zone(tables)
+    if zone is not None and zone != status.label_zone:
+        status.label_zone = zone
+        runs.plan_from(service, now)
+
+
+def _take_instant(service: Service, now: float, refusal: str) -> None:
+    """Only the newest instant that is due gets a run."""
+    status, cron, schedule = service.schedule_status, runs.cron_of(service), schedule_of(service)
+    first, after = status.next_at.seconds, seconds(status.planned_until)
+    planned = cron.newest_between(after, now) if cron is not None else None
+    runs.plan_after(status, cron, after if planned is None else planned)
+    if planned is None or schedule is None:
+        return
+    still_going = f"run {run_name(status.active)} was still going"
+    if first < planned and status.HasField("active"):
+        runs.pass_over(status, JobRun.STATE_SKIPPED, first, still_going)
+    elif first < planned:
+        runs.pass_over(
+            status, JobRun.STATE_MISSED, first, "no leader was there; of several runs only the newest is due"
+        )
+    catch_up = nanoseconds_of(schedule.catch_up) or CATCH_UP_SECONDS * NANO
+    if now - planned > catch_up / NANO:
+        runs.pass_over(status, JobRun.STATE_MISSED, planned, f"no leader was there within {format_duration(catch_up)}")
+    elif refusal or not status.HasField("active"):
+        _start(service, now, planned, refusal)
+    elif schedule.overlap == Schedule.OVERLAP_REPLACE:
+        runs.end_run(status, JobRun.STATE_CANCELLED, now, "replaced by the next run")
+        status.ClearField("queued")
+        _start(service, now, planned, refusal)
+    elif schedule.overlap == Schedule.OVERLAP_QUEUE and not status.HasField("queued"):
+        status.queued.seconds = planned
+    else:
+        runs.pass_over(status, JobRun.STATE_SKIPPED, planned, still_going)
+
+
+def _start(service: Service, now: float, planned: int, refusal: str) -> None:
+    if refusal:
+        runs.pass_over(service.schedule_status, JobRun.STATE_REFUSED, planned, refusal)
+    else:
+        runs.begin_run(service, now, planned)

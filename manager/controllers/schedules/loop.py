@@ -1,0 +1,147 @@
+"""The leader's loop for scheduled jobs. It sleeps until the next instant of any job, or news of an active run."""
+
+import heapq
+import math
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import islice
+
+import structlog
+
+from flota.manager.access.owners import caller_of
+from flota.manager.controllers.schedules.decide import Decision, decide
+from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
+from flota.manager.operations import Operation, Operations, runs
+from flota.manager.orchestrator.tasks import is_news_for_tasks
+from flota.manager.store import Event, StoreError, Transaction
+from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.rpc.errors import FlotaError
+from flota.specs.schedules import is_enabled_by_labels, is_swarm_cronjob
+from flota.specs.service_tasks import is_scheduled
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_terminal
+from flota.v1.users_pb2 import Owner
+
+_log = structlog.get_logger("schedules")
+# Services in one round, and their bytes in one transaction: many jobs are due at the same instant.
+_AT_ONCE, _BYTES_AT_ONCE = 50, 500_000
+# Seconds. Timers do not follow the wall clock when it is set, or the machine was suspended.
+_LONGEST_SLEEP = 60.0
+# Seconds of rest for each task that was looked at, so that a run of thousands cannot keep this loop busy.
+_PAUSE_PER_TASK = 0.000_02
+
+
+class Schedules(WatchLoop):
+    """A loop of the leader."""
+
+    name = "schedules"
+    kinds = ("service", "task", "node", "cluster")
+
+    def __init__(self, operations: Operations) -> None:
+        super().__init__(operations.store, operations.clock)
+        self._operations = operations
+        # Dicts keep their order, so that a simulation does the same each time; the values mean nothing.
+        self._dirty: dict[str, None] = {}
+        self._active: dict[str, None] = {}
+        self._alarms: list[tuple[float, str]] = []
+        self._alarm_of: dict[str, float] = {}
+        self._looked_at = 0.0
+        self._found_by = 0.0
+
+    def _begin(self) -> Iterator[None]:
+        self._found_by = self._found_by or self._clock.now() + LEADER_FOUND_WITHIN
+        for service in self._store.services:
+            self._note_service(service)
+            yield
+
+    def _note_service(self, service: Service) -> None:
+        if is_scheduled(service) or is_enabled_by_labels(service.spec) or service.id in self._alarm_of:
+            self._dirty[service.id] = None
+
+    def _note(self, events: Iterable[Event]) -> None:
+        all_services = False
+        for event in events:
+            thing, old = event.object, event.old
+            if isinstance(thing, Task):
+                is_news = is_terminal(thing) or not isinstance(old, Task) or old.desired_state != thing.desired_state
+                if thing.service_id in self._active and is_news:
+                    self._dirty[thing.service_id] = None
+            elif isinstance(thing, Service):
+                self._note_service(thing)
+                all_services |= is_swarm_cronjob(thing.spec)
+            elif isinstance(thing, Node):
+                if not isinstance(old, Node) or event.kind == StoreAction.KIND_REMOVE or is_news_for_tasks(old, thing):
+                    self._dirty |= self._active
+            elif isinstance(thing, Cluster) and isinstance(old, Cluster):
+                all_services |= thing.feature_level != old.feature_level
+        for service in self._store.services if all_services else ():
+            self._note_service(service)
+
+    def _is_due(self) -> bool:
+        now = self._clock.now()
+        if now < self._looked_at - _LONGEST_SLEEP:
+            # The clock was set back.
+            self._found_by = min(self._found_by, now)
+            self._dirty |= dict.fromkeys(self._alarm_of)
+        self._looked_at = now
+        while self._alarms and self._alarms[0][0] <= now:
+            at, service_id = heapq.heappop(self._alarms)
+            if self._alarm_of.get(service_id) == at:
+                del self._alarm_of[service_id]
+                self._dirty[service_id] = None
+        return bool(self._dirty)
+
+    def _wake_at(self) -> float | None:
+        return min(self._alarms[0][0], self._clock.now() + _LONGEST_SLEEP) if self._alarms else None
+
+    async def _round(self) -> float:
+        now = self._clock.now()
+        by_owner: dict[tuple[str, str], list[str]] = {}
+        size = tasks = 0
+        for service_id in list(islice(self._dirty, _AT_ONCE)):
+            service = self._store.services.get(service_id)
+            decision = decide(service, self._store, now, self._found_by) if service is not None else Decision()
+            if decision.changed is not None:
+                size += decision.changed.ByteSize()
+                if size > _BYTES_AT_ONCE and by_owner:
+                    break
+                owner = decision.changed.schedule_status.owner
+                by_owner.setdefault((owner.user, owner.serial), []).append(service_id)
+            del self._dirty[service_id]
+            self._watch(service_id, service, decision.wake_at)
+            tasks += self._store.tasks.count("service", service_id) if service_id in self._active else 0
+        pause = tasks * _PAUSE_PER_TASK
+        for (user, serial), service_ids in by_owner.items():
+            owner = Owner(user=user, serial=serial)
+            try:
+                with self._operations.begin(caller_of(owner)) as op:
+                    await op.commit(
+                        partial(_write, op=op, owner=owner, service_ids=service_ids, found_by=self._found_by)
+                    )
+            except (FlotaError, StoreError) as error:
+                _log.warning("cannot start or end runs yet", reason=str(error))
+                pause = RETRY_DELAY
+            self._dirty |= dict.fromkeys(service_ids)
+        return pause
+
+    def _watch(self, service_id: str, service: Service | None, wake_at: float) -> None:
+        if service is not None and service.schedule_status.HasField("active"):
+            self._active[service_id] = None
+        else:
+            self._active.pop(service_id, None)
+        if wake_at == math.inf:
+            self._alarm_of.pop(service_id, None)
+        elif self._alarm_of.get(service_id) != wake_at:
+            self._alarm_of[service_id] = wake_at
+            heapq.heappush(self._alarms, (wake_at, service_id))
+
+
+def _write(tx: Transaction, op: Operation, owner: Owner, service_ids: Iterable[str], found_by: float) -> None:
+    """Decide again on what the transaction sees, with the owner's rights."""
+    for service in filter(None, map(tx.services.get, service_ids)):
+        stored = service.schedule_status.owner
+        if (stored.user, stored.serial) == (owner.user, owner.serial):
+            changed = decide(service, tx, op.now(), found_by, runs.refusal(tx, op, service)).changed
+            if changed is not None:
+                runs.store_status(tx, changed)

@@ -1,0 +1,91 @@
+"""Whether a job's active run is over, and how it went. Pure."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator import runs
+from flota.manager.orchestrator.lost_nodes import is_away
+from flota.manager.orchestrator.restart import ended_by_itself, why_ended
+from flota.manager.orchestrator.slots import World, by_slot
+from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.store import ReadTables
+from flota.specs.convergence import reason
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.schedules_pb2 import JobRun
+from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.types_pb2 import TaskState
+
+# Seconds for which a run waits for a task on a silent node that got no stand-in: it may well be working.
+SILENCE = 300.0
+
+
+@dataclass(frozen=True)
+class Outcome:
+    state: "JobRun.State.ValueType" = JobRun.STATE_RUNNING
+    message: str = ""
+    exit_code: int = 0
+    # While it is running: when to look again even if no task or node changes.
+    look_at: float = math.inf
+
+
+def outcome_of(service: Service, tables: ReadTables, now: float) -> Outcome:
+    """A run is over when none of its tasks may still work, and the orchestrator would make no further one."""
+    status = service.schedule_status
+    tasks = [
+        task for task in tables.tasks.by("service", service.id) if task.job_iteration == service.job_status.iteration
+    ]
+    if (kind := _removed(status.active_spec.task, tables)) and _only_waits(tasks):
+        return Outcome(JobRun.STATE_FAILED, f"a {kind} that the run began with was removed")
+    if any(task.desired_state <= TaskState.TASK_STATE_COMPLETE and not _is_complete(task) for task in tasks):
+        return Outcome()
+    decision = runs.decide(service, World(tables, now, Random(0)))
+    if decision.groups or decision.wake_at is not None:
+        return Outcome()
+    job = runs.as_job(service)
+    slots = by_slot(job, tasks, per_node=job.spec.HasField("global_job")).values()
+    if not slots:
+        return Outcome(JobRun.STATE_FAILED, "no node is active and fulfils its constraints")
+    failed = [slot for slot in slots if not any(map(_is_complete, slot.tasks))]
+    if not failed:
+        return Outcome(JobRun.STATE_SUCCEEDED)
+    until = max(_may_work_until(task, tables) for slot in failed for task in slot.tasks)
+    if until > now:
+        return Outcome(look_at=until)
+    return _failure(failed[0].newest, tables, f"{len(failed)} of {len(slots)} tasks: " if len(slots) > 1 else "")
+
+
+def _is_complete(task: Task) -> bool:
+    return task.status.state == TaskState.TASK_STATE_COMPLETE
+
+
+def _removed(spec: TaskSpec, tables: ReadTables) -> str:
+    if any(tables.networks.get(one.target) is None for one in spec.networks):
+        return "network"
+    if any(tables.secrets.get(one.secret_id) is None for one in spec.container.secrets):
+        return "secret"
+    return "config" if any(tables.configs.get(one.config_id) is None for one in spec.container.configs) else ""
+
+
+def _only_waits(tasks: Sequence[Task]) -> bool:
+    """Whether there are tasks to start, and no container runs."""
+    states = [task.status.state for task in tasks if not is_terminal(task)]
+    return bool(states) and max(states) < TaskState.TASK_STATE_STARTING
+
+
+def _may_work_until(task: Task, tables: ReadTables) -> float:
+    node = tables.nodes.get(task.node_id)
+    may_work = is_set_aside(task) and not is_terminal(task) and (is_away(node) or is_heard(node))
+    return seconds(task.meta.updated_at) + SILENCE if may_work else 0.0
+
+
+def _failure(task: Task, tables: ReadTables, prefix: str) -> Outcome:
+    node = tables.nodes.get(task.node_id)
+    if not ended_by_itself(task):
+        why = why_ended(task, node) if not is_terminal(task) else f"was interrupted ({reason(task)})"
+        return Outcome(JobRun.STATE_FAILED, f"{prefix}its task {why}; it may have done part or all of its work")
+    where = f" (on {node.description.hostname})" if node is not None else ""
+    return Outcome(JobRun.STATE_FAILED, f"{prefix}{reason(task)}{where}", task.status.container.exit_code)

@@ -1,0 +1,79 @@
+"""The tasks of a scheduled job: those of its active run, with the spec that the run began with, and those of past runs.
+
+Pure. controllers/schedules/ starts and ends runs; within a run the rules of jobs.py hold.
+"""
+
+from flota.manager.orchestrator import jobs
+from flota.manager.orchestrator.changes import Group
+from flota.manager.orchestrator.reaper import limit_for
+from flota.manager.orchestrator.restart import may_start_at
+from flota.manager.orchestrator.slots import Decision, World, drop
+from flota.specs.schedules import RETRIES, label_replicas, run_name
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.schedules_pb2 import JobRun
+from flota.v1.types_pb2 import TaskState
+
+# In the environment of a run's tasks: a retry has the same value, so a program can tell what it has done already.
+RUN_VARIABLE = "FLOTA_RUN"
+
+
+def decide(service: Service, world: World) -> Decision:
+    """Stop what is left of earlier runs, then go on with the active one."""
+    if retired := retire(service, world):
+        return Decision(retired)
+    status = service.schedule_status
+    if not status.HasField("active"):
+        return Decision()
+    tasks = world.tables.tasks.by("service", service.id)
+    has_begun = any(task.job_iteration.index == status.active.iteration for task in tasks)
+    # Runs never overlap, whatever slots and nodes their tasks have.
+    if not has_begun and (at := may_start_at(Task(), tasks, world.node)) > world.now:
+        return Decision(wake_at=at)
+    job = as_job(service)
+    return (jobs.decide_global if job.spec.HasField("global_job") else jobs.decide_replicated)(job, world)
+
+
+def as_job(service: Service) -> Service:
+    """The active run as an ordinary job. It is never stored."""
+    status = service.schedule_status
+    changed = status.HasField("active_spec")
+    job = Service(
+        id=service.id,
+        spec=status.active_spec if changed else service.spec,
+        spec_version=status.active_spec_version if changed else service.spec_version,
+        job_status=service.job_status,
+    )
+    job.schedule_status.SetInParent()
+    spec = job.spec
+    if spec.HasField("global"):
+        spec.global_job.SetInParent()
+    elif spec.HasField("replicated"):
+        spec.replicated_job.total_completions = label_replicas(spec.annotations.labels) or 1
+    spec.task.restart.max_attempts = spec.task.restart.max_attempts or RETRIES
+    spec.task.container.env.insert(0, f"{RUN_VARIABLE}={run_name(status.active)}")
+    return job
+
+
+def retire(service: Service, world: World) -> list[Group]:
+    """Stop the tasks of runs that are over. Those of the newest, and of the last failed one, stay for their logs."""
+    status = service.schedule_status
+    started = [run for run in status.history if run.HasField("started_at")]
+    failed = [run for run in started if run.state in (JobRun.STATE_FAILED, JobRun.STATE_TIMED_OUT)]
+    limit = limit_for(world.cluster, None)
+    kept = {run.iteration: run for run in (*(started if limit < 0 else started[-max(1, limit) :]), *failed[-1:])}
+    active = status.active.iteration if status.HasField("active") else None
+    groups: list[Group] = []
+    for task in world.tables.tasks.by("service", service.id):
+        if task.job_iteration.index == active:
+            continue
+        if (run := kept.get(task.job_iteration.index)) is None:
+            groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world)
+        elif task.HasField("set_aside"):
+            # Its worker shall stop it as soon as it is back.
+            released = Task()
+            released.CopyFrom(task)
+            released.ClearField("set_aside")
+            groups.append(Group(service.id, update=[released]))
+        else:
+            groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, run.message or "its run is over")
+    return groups

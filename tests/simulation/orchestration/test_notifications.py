@@ -1,0 +1,277 @@
+"""Notifications on virtual time: the real store, conditions and loop, with a list in the receiver's place."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from flota.manager.clock import timestamp
+from flota.manager.controllers.notifications import conditions, decide
+from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.operations import files, notifiers, services
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
+from flota.specs.notifications import TOPICS
+from flota.v1.front_door import CERTIFICATE, PURPOSE
+from flota.v1.objects_pb2 import Node, Secret
+from flota.v1.types_pb2 import NodePressure, NodeState
+from flota.v1.users_pb2 import User, UserRole
+from tests.simulation.orchestration.scheduled import HOURLY, change_cluster, jobs, story
+from tests.simulation.orchestration.seeds import seeds
+
+DOWN, READY = NodeState.NODE_STATE_DOWN, NodeState.NODE_STATE_READY
+BAD = 'task { container { image: "bad" } }'
+
+
+class Receiver:
+    def __init__(self, world):
+        self.world, self.messages, self.error, self.attempts = world, [], "", 0
+        self.loop = None
+
+    async def deliver(self, url, message):
+        self.attempts += 1
+        if "hangs" in url:
+            await asyncio.sleep(60)
+            return "no answer"
+        if not self.error:
+            self.messages.append(message)
+        return self.error
+
+    def lead(self):
+        """Another leader takes over."""
+        if self.loop is not None:
+            self.loop.cancel()
+        self.loop = self.world._group.create_task(Notifications(self.world.operations, self.deliver).run())
+
+    def take(self):
+        lines = [line for message in self.messages for line in message.body.splitlines()]
+        self.messages.clear()
+        return lines
+
+
+@asynccontextmanager
+async def notified(*topics, nodes=2, seed=1):
+    async with jobs(nodes, seed) as world:
+        receiver = Receiver(world)
+        receiver.lead()
+        await world.do(notifiers.create_notifier, "n1", "", "json://receiver", topics)
+        try:
+            yield world, receiver
+        finally:
+            receiver.loop.cancel()
+
+
+async def set_state(world, state, node_id=None):
+    def change(node):
+        node.status.state = state
+        node.status.silent_since.CopyFrom(timestamp(world.clock.now()))
+
+    await world.change_node(node_id or next(iter(world.agents)), change)
+
+
+def test_every_topic_has_a_check():
+    assert tuple(conditions.CHECKS) == TOPICS
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+@story
+async def test_a_lost_node_is_reported_once_and_its_return_once_whatever_leaders_come(seed):
+    async with notified(seed=seed) as (world, receiver):
+
+        async def leaders_change():
+            for _ in range(40):
+                await asyncio.sleep(world.rng.uniform(0, 6))
+                receiver.lead()
+
+        await set_state(world, DOWN)
+        await asyncio.sleep(5)
+        await set_state(world, READY)
+        await leaders_change()
+        assert not receiver.take(), "a hiccup is no news"
+        await set_state(world, DOWN)
+        await leaders_change()
+        (line,) = receiver.take()
+        assert line.startswith("node node1 is lost: silent since 2026-01-01 00:0")
+        await set_state(world, NodeState.NODE_STATE_UNKNOWN)
+        await leaders_change()
+        assert not receiver.take(), "not heard of is not back"
+        await set_state(world, READY)
+        await leaders_change()
+        assert receiver.take() == [f"Resolved: {line}"]
+
+
+@story
+async def test_a_node_that_comes_and_goes_all_day_is_no_flood():
+    async with notified() as (world, receiver):
+        for _ in range(20):
+            await set_state(world, DOWN)
+            await asyncio.sleep(20)
+            await set_state(world, READY)
+            await asyncio.sleep(20)
+        assert len(receiver.take()) == 1
+        for _ in range(40):
+            await set_state(world, DOWN)
+            await asyncio.sleep(45)
+            await set_state(world, READY)
+            await asyncio.sleep(45)
+            receiver.lead()
+        assert len(receiver.messages) <= decide.BURST + 3600 / decide.PERIOD
+        await asyncio.sleep(decide.PERIOD)
+        lines = receiver.take()
+        assert [line.startswith("Resolved") for line in lines] == [True, False] * 39 + [True]
+
+
+@story
+async def test_hundreds_of_lost_nodes_are_one_short_message():
+    async with notified("node") as (world, receiver):
+        nodes = [Node(id=f"n{number}") for number in range(300)]
+        for node in nodes:
+            node.status.state, node.status.silent_since.seconds = DOWN, 1
+        await world.store.update(lambda tx: [tx.create(node) for node in nodes])
+        await asyncio.sleep(600)
+        (message,) = receiver.messages
+        assert (message.title, len(message.body.splitlines())) == ("flota: 101 new", 21)
+
+
+@story
+async def test_what_a_receiver_refuses_is_sent_later_and_holds_up_no_other():
+    async with notified() as (world, receiver):
+        await world.do(notifiers.create_notifier, "n0", "", "json://hangs", ())
+        await set_state(world, DOWN)
+        await asyncio.sleep(20)
+        assert len(receiver.take()) == 1
+        await world.do(notifiers.remove_notifier, "json-2")
+        receiver.error, receiver.attempts = "status 500", 0
+        for state in (READY, DOWN):
+            await set_state(world, state)
+            await asyncio.sleep(1800)
+            receiver.lead()
+        assert world.store.notifiers.get("n1").error == "status 500"
+        assert 5 < receiver.attempts < 15
+        receiver.error = ""
+        await asyncio.sleep(700)
+        assert [line.split()[0] for line in receiver.take()] == ["Resolved:", "node"]
+        assert not world.store.notifiers.get("n1").error
+
+
+@story
+async def test_a_service_short_of_replicas():
+    async with notified("replicas") as (world, receiver):
+        world.lasts = 1e6
+        await world.add("replicated { replicas: 3 } task { placement { max_replicas: 1 } }", "web")
+        await world.add("stopped: true", "stopped")
+        await world.add(HOURLY)
+        await asyncio.sleep(50)
+        assert not receiver.take()
+        await asyncio.sleep(600)
+        (line,) = receiver.take()
+        assert line.startswith("service web has 2 of 3 replicas: no suitable node")
+        await world.add_node()
+        await asyncio.sleep(60)
+        assert receiver.take() == [f"Resolved: {line}"]
+
+
+@story
+async def test_each_deploy_that_is_rolled_back_is_reported_until_one_succeeds():
+    async with notified("deploy") as (world, receiver):
+        world.lifetime = lambda id: 1 if world.store.tasks.get(id).spec.container.image == "bad" else None
+        await world.add("update { failure_action: FAILURE_ACTION_ROLLBACK }", "web")
+        for _ in range(2):
+            await asyncio.sleep(20)
+            await world.edit(BAD, "web")
+            await asyncio.sleep(600)
+            (line,) = receiver.take()
+            assert line.startswith("the update of service web was rolled back: ")
+        await world.edit('task { container { image: "app:2" } }', "web")
+        await asyncio.sleep(100)
+        assert receiver.take() == [f"Resolved: {line}"]
+        await world.do(services.roll_back_service, "web")
+        await asyncio.sleep(100)
+        assert not receiver.take(), "a rollback by hand is no failure"
+
+
+@story
+async def test_a_job_that_fails_again_and_again_is_reported_once_and_so_is_one_that_hangs():
+    async with notified("run") as (world, receiver):
+        await world.add(f"{HOURLY} {BAD}")
+        await world.until_time("04:30:00")
+        (line,) = receiver.take()
+        assert line.startswith("run 2026-01-01T01:00:00Z of job job failed: ")
+        await world.edit('task { container { image: "app:2" } }')
+        await world.until_time("05:30:00")
+        assert receiver.take() == [f"Resolved: {line}"]
+        world.lasts = 1e6
+        await world.until_time("09:30:00")
+        assert receiver.take() == ["run 2026-01-01T06:00:00Z of job job does not end, and later runs are skipped"]
+
+
+@story
+async def test_a_full_disk_goes_only_to_who_asked_for_it():
+    async with notified("disk") as (world, receiver):
+        first, second = world.agents
+        await set_state(world, DOWN, second)
+        await world.change_node(first, lambda node: node.description.pressures.append(NodePressure.NODE_PRESSURE_DISK))
+        await asyncio.sleep(100)
+        await world.change_node(first, lambda node: node.description.ClearField("pressures"))
+        await asyncio.sleep(100)
+        line = "the disk of node node1 is nearly full: it gets no new tasks"
+        assert receiver.take() == [line, f"Resolved: {line}"]
+
+
+@story
+async def test_a_certificate_near_its_end_is_reported_without_any_change_of_the_store():
+    async with notified("certificate") as (world, receiver):
+        world.lasts = 1e6
+
+        async def store(name, hours):
+            secret = Secret(id=name)
+            secret.spec.annotations.name, secret.spec.annotations.labels[PURPOSE] = name, CERTIFICATE
+            secret.spec.data = certificate("shop.example.com", world.clock.now(), world.clock.now() + hours * 3600)
+            await world.store.update(lambda tx: tx.create(secret))
+
+        await store("shop", 4)
+        await world.add('routes { host: "shop.example.com" }', "web")
+        await world.until_time("02:00:00")
+        assert not receiver.take()
+        await world.until_time("04:00:00")
+        assert receiver.take() == ["the certificate shop for shop.example.com ends 2026-01-01 04:01:00 UTC"]
+        await store("next", 2000)
+        await asyncio.sleep(100)
+        assert [line[:30] for line in receiver.take()] == ["Resolved: the certificate shop"]
+
+
+def certificate(host, begin, end):
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(f"CN={host}")
+    made = x509.CertificateBuilder(
+        name, name, key.public_key(), 1, datetime.fromtimestamp(begin, UTC), datetime.fromtimestamp(end, UTC)
+    ).add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=False)
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    return made.sign(key, hashes.SHA256()).public_bytes(pem) + private
+
+
+@story
+async def test_the_url_is_an_admins_secret_and_a_removed_admin_gets_no_news():
+    async with notified() as (world, receiver):
+        for name, role in (("ann", UserRole.USER_ROLE_ADMIN), ("ben", UserRole.USER_ROLE_OPERATOR)):
+            user = User(name=name, role=role, serial="1")
+            await change_cluster(world, lambda cluster, user=user: cluster.users[user.name].CopyFrom(user))
+        with pytest.raises(PermissionDenied):
+            await world.do(notifiers.create_notifier, "n2", "", "json://ben", (), user="ben")
+        with pytest.raises(PermissionDenied):
+            await world.add('task { container { secrets { secret_name: "notify-json" } } }', user="ben")
+        with pytest.raises(FailedPrecondition, match="flota notify rm json"):
+            await world.do(files.remove_file, files.SECRET, "notify-json")
+        with pytest.raises(AlreadyExists, match="notifier json has this URL"):
+            await world.do(notifiers.create_notifier, "n2", "", "json://receiver", ())
+        await world.do(notifiers.remove_notifier, "json")
+        assert not len(world.store.secrets)
+        await world.do(notifiers.create_notifier, "n2", "", "json://ann", (), user="ann")
+        await change_cluster(world, lambda cluster: cluster.users.pop("ann"))
+        await set_state(world, DOWN)
+        await asyncio.sleep(60)
+        assert not receiver.attempts
+        assert "user ann was removed" in world.store.notifiers.get("n2").error

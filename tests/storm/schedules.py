@@ -1,0 +1,103 @@
+"""A scheduled job and a notifier in the storm, and their checks.
+
+The job notes its runs in a file. The receiver is a web server on every manager's loopback that notes each message.
+"""
+
+import json
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+
+import grpc
+
+from flota.specs.schedules import all_runs, state_word
+
+PERIOD = 10
+_PORT = 8099
+_HOOK = """#!/bin/sh
+read -r time _ </proc/uptime
+echo "$time $(head -c "$CONTENT_LENGTH")" >>/storm/messages
+printf 'Content-Type: text/plain\\r\\n\\r\\n'
+"""
+
+
+@dataclass
+class Observed:
+    # Planned instants (Unix seconds): what the managers said of each, and one entry for each container that ran.
+    states: dict[int, str] = field(default_factory=dict)
+    ran: list[int] = field(default_factory=list)
+    # Lines of notifications, with the storm's time.
+    notices: list[tuple[float, str]] = field(default_factory=list)
+    # Unix seconds minus the storm's time.
+    offset: float = 0.0
+
+
+def begin(storm):
+    hook = storm.folder / "www/cgi-bin/hook"
+    hook.parent.mkdir(parents=True)
+    hook.write_text(_HOOK)
+    hook.chmod(0o755)
+    create = ("service", "create", "--detach", "--init", "--mount", f"type=bind,source={storm.folder},target=/storm")
+    storm.flota(
+        *(*create, "--name", "tick", "--mode", "replicated-job", "--schedule", f"@every {PERIOD}s"),
+        *("--restart-condition", "none", "busybox:latest", "sh", "-c", "echo $FLOTA_RUN >>/storm/ticks"),
+    )
+    storm.flota(
+        *(*create, "--name", "receiver", "--mode", "global", "--constraint", "node.role==manager", "--network", "host"),
+        *("busybox:latest", "busybox", "httpd", "-f", "-p", f"127.0.0.1:{_PORT}", "-h", "/storm/www"),
+    )
+    storm.flota("notify", "add", "--name", "storm", f"json://127.0.0.1:{_PORT}/cgi-bin/hook")
+
+
+def look(storm, services, now):
+    """Called every second: the history has only the newest runs. The files are read last, so they are never behind."""
+    observed = storm.record.scheduled
+    observed.offset = time.time() - now
+    with suppress(grpc.RpcError):
+        for service in services():
+            for run in all_runs(service.schedule_status) if service.spec.annotations.name == "tick" else ():
+                observed.states[run.planned_at.seconds] = state_word(run)
+    observed.ran = [int(datetime.fromisoformat(line).timestamp()) for line in _lines(storm.folder / "ticks")]
+    messages = (line.split(" ", 1) for line in _lines(storm.folder / "messages"))
+    observed.notices = [
+        (float(moment), line) for moment, body in messages if body for line in json.loads(body)["message"].splitlines()
+    ]
+
+
+def _lines(file):
+    return file.read_text().split("\n")[:-1] if file.exists() else []
+
+
+def instants_lost_or_doubled(record):
+    """Each instant has run once, or the history says why not."""
+    observed = record.scheduled
+    counts, before = Counter(observed.ran), ""
+    for instant in range(min(observed.states, default=0), max(observed.states, default=-1) + 1, PERIOD):
+        moment, state = instant - observed.offset, observed.states.get(instant)
+        if counts[instant] > 1:
+            yield moment, f"the run of this instant was made {counts[instant]} times"
+        elif state == "succeeded" and not counts[instant]:
+            yield moment, "the run of this instant is said to have succeeded, and was not made"
+        elif state is None and before not in ("missed", "skipped"):
+            yield moment, "this instant is not in the history"
+        before = state or before
+
+
+def notices_repeated(record):
+    """Beginning and end alternate. A message may be repeated if a fault hits the leader as it is sent."""
+    reported, ended = {}, set()
+    for moment, line in record.scheduled.notices:
+        text = line.removeprefix("Resolved: ")
+        if line != text:
+            if reported.pop(text, None) is None and text not in ended:
+                yield moment, f"resolved, and never reported: {text}"
+            ended.add(text)
+            continue
+        # Each failed update is reported, and two may fail alike.
+        if text in reported and not text.startswith("the update of"):
+            sent = reported[text]
+            if not any(event.silent and abs(event.began - sent) < 3 for event in record.events):
+                yield moment, f"reported again: {text}"
+        reported[text] = moment

@@ -1,0 +1,28 @@
+"""Scheduled jobs and notifiers in the dashboard."""
+
+from flota.dashboard.pages import SESSION
+from flota.v1.control_pb2 import CreateServiceRequest
+from flota.v1.notifications_pb2 import CreateNotifierRequest
+from flota.v1.specs_pb2 import ServiceSpec
+
+
+async def test_a_scheduled_job_shows_its_runs_and_can_be_run(site):
+    spec = ServiceSpec(annotations={"name": "report"}, replicated_job={}, schedule={"cron": "0 3 29 2 *"})
+    spec.task.container.image = "app"
+    await site.server.app[SESSION].control.CreateService(CreateServiceRequest(spec=spec))
+    await site.until(lambda: site.cluster.tables.services)
+    assert "Everything runs" in await site.get("/")
+    page = await site.get("/services/report")
+    assert ("0 3 29 2 * (UTC)" in page, "-02-29T03:00:00Z" in page) == (True, True)
+    assert "A run of report has started" in await site.post("/services/report/run")
+    await site.until(lambda: site.cluster.tables.tasks)
+    assert "manual-1" in await site.get("/services/report")
+
+
+async def test_notifiers_are_listed_without_their_urls(site):
+    assert "flota notify add" in await site.get("/notifications")
+    await site.server.app[SESSION].control.CreateNotifier(
+        CreateNotifierRequest(name="hook", url="json://127.0.0.1:1/t0ken")
+    )
+    page = await site.get("/notifications")
+    assert ("json://…" in page, "t0ken" in page) == (True, False)
