@@ -29,7 +29,11 @@ from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.addresses import FloatingAddresses
+from flota.manager.controllers.copies.loop import Copies
+from flota.manager.controllers.copies.nodes import CalledNodes
+from flota.manager.controllers.copies.service import VolumeCopies
 from flota.manager.controllers.features import Features
+from flota.manager.controllers.leases import WriterLeases
 from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.sleeping import SleepingServices
@@ -70,6 +74,7 @@ from flota.v1 import (
     tasks_pb2_grpc,
     upgrades_pb2_grpc,
     users_pb2_grpc,
+    volume_copies_pb2_grpc,
     volumes_pb2_grpc,
 )
 from flota.v1.local_pb2 import InitRequest
@@ -115,9 +120,11 @@ class Manager:
         )
         self._silent_nodes = SilentNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
+        self._leases = WriterLeases(self.store, clock, lambda: self.raft.led_term if self.raft is not None else None)
         self._sleeping_services = SleepingServices(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
         self._node_calls = NodeCalls(self.store)
+        self._copies = Copies(self.store, clock, CalledNodes(self._node_calls))
         self._audit = Audit(self.store, clock)
         registry = WorkerRegistry(self._node_calls, config.node_id)
         self._operations = Operations(
@@ -213,6 +220,10 @@ class Manager:
         dispatcher_pb2_grpc.add_DispatcherServicer_to_server(self._dispatcher, server)
         dispatcher_pb2_grpc.add_FloatingAddressesServicer_to_server(self._floating_addresses, server)
         dispatcher_pb2_grpc.add_SleepingServicesServicer_to_server(self._sleeping_services, server)
+        volume_copies_pb2_grpc.add_WriterLeasesServicer_to_server(self._leases, server)
+        volume_copies_pb2_grpc.add_VolumeCopiesServicer_to_server(
+            VolumeCopies(self.store, self._clock, self._copies), server
+        )
         logs_pb2_grpc.add_LogsServicer_to_server(self._log_broker, server)
         logs_pb2_grpc.add_LogBrokerServicer_to_server(self._log_broker, server)
         tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
@@ -299,6 +310,8 @@ class Manager:
             *leader_loops(self.store, self._clock, self._rng),
             self._dispatcher,
             self._floating_addresses,
+            self._leases,
+            self._copies,
             self._sleeping_services,
             self._log_broker,
             self._node_calls,

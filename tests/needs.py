@@ -35,6 +35,7 @@ TOOLS: dict[str, Path | str] = {
     "libfiu": CACHE / "fiu/fiu_posix_preload.so",
     "libusrsctp": CACHE / "usrsctp/libusrsctp.so",
     "mkfs.ext4": "mkfs.ext4",
+    "mkfs.xfs": "mkfs.xfs",
     "pebble": CACHE / "pebble/pebble",
     "pgrep": "pgrep",
     "prometheus": CACHE / "prometheus/prometheus",

@@ -30,6 +30,7 @@ from flota.worker.autonomy import Autonomy
 from flota.worker.images.nodes import serving
 from flota.worker.images.nodes.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
+from flota.worker.leases import LeaseLink, Leases
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.entries import AccessParser
 from flota.worker.runtime import cdi
@@ -57,6 +58,7 @@ class Enrolment:
         logs: Callable[[], Iterator[TaskLog]],
         runtime: Runtime,
         shutting_down: Callable[[], bool],
+        leases: Leases,
     ) -> None:
         """`network` and `takers` get the managers' assignments first, then `tasks`, which depend on them.
 
@@ -96,9 +98,11 @@ class Enrolment:
         )
         for task in tasks.all():
             self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
+        managers = Managers(config.managers, SystemRandom(), config.join_addresses)
+        self._renew_leases = partial(LeaseLink(self.identity, managers.known).run, leases)
         self.session: Membership = Membership(
             self.identity,
-            Managers(config.managers, SystemRandom(), config.join_addresses),
+            managers,
             self.description,
             (self.autonomy, *takers, tasks),
             self._reporter,
@@ -132,6 +136,7 @@ class Enrolment:
             asyncio.create_task(lasting(self._door.run, "the front door")),
             asyncio.create_task(lasting(self.autonomy.run, "probes of other nodes' tasks")),
             asyncio.create_task(lasting(self._addresses.run, "floating addresses")),
+            asyncio.create_task(lasting(self._renew_leases, "leases of tasks")),
         ]
         stack.push_async_callback(cancel, *running)
 

@@ -23,6 +23,11 @@ LOGS_SENT = Counter("flota_worker_log_lines_sent", "Log lines delivered to colle
 LOGS_REFUSED = Counter("flota_worker_log_attempts_failed", "Failed attempts to send logs to a collector.", ["driver"])
 LOGS_HELD_UP = Gauge("flota_worker_log_collectors_away", "Log collectors that are unreachable now.", ["driver"])
 LOGS_LOST = Counter("flota_worker_log_gaps", "Log files deleted before a collector had them.", ["driver"])
+VOLUME_PAUSE = Histogram(
+    "flota_worker_volume_pause_seconds",
+    "How long writers were frozen for a consistent state of their volumes.",
+    buckets=(0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60),
+)
 # Docker's names.
 HEALTH_CHECKS = Counter("engine_daemon_health_checks", "Health checks run.")
 HEALTH_CHECKS_FAILED = Counter("engine_daemon_health_checks_failed", "Health checks that failed.")

@@ -54,6 +54,8 @@ from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
 from flota.worker.container_metrics import ContainerMetrics, Observer
+from flota.worker.copies.calls import RoundCalls
+from flota.worker.copies.shadows import Shadows
 from flota.worker.disk_use import usage_of
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
@@ -63,6 +65,7 @@ from flota.worker.images.calls import ImageCalls
 from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.store import ImageStore
+from flota.worker.leases import Leases
 from flota.worker.logs import TaskLog
 from flota.worker.logs.changes import Changes
 from flota.worker.runtime.container import Phase
@@ -169,9 +172,9 @@ class Worker:
         parts = TaskDependencies(
             self._images, self._runtime, self._bridges, self._secret_files, self._node, self._credentials
         )
-        self._tasks = Tasks(
-            replace(parts, managers_take_over=self._managers_take_over), self._journal, self._report, self._forgotten
-        )
+        self._leases = Leases(lambda: self._runtime.keepers)
+        of_tasks = replace(parts, managers_take_over=self._managers_take_over, leases=self._leases)
+        self._tasks = Tasks(of_tasks, self._journal, self._report, self._forgotten)
         self._containers = Containers(
             state / "containers", replace(parts, again=True), self._bridges, self._history, self._runtime
         )
@@ -181,6 +184,7 @@ class Worker:
         self._enrolment: Enrolment | None = None
         self._runtime.volumes.service_users = self._volume_users
         self._copies = Copies(self._runtime.volumes)
+        self._shadows = Shadows(self._runtime, self._tasks.only_reads)
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start with this configuration; `stack` ends it.
@@ -194,6 +198,8 @@ class Worker:
         await self._network.start()
         stack.push_async_callback(self._network.stop)
         await self._adopt(stack)
+        await self._shadows.start()
+        stack.push_async_callback(self._shadows.stop)
         await self._serve(stack)
         stack.push_async_callback(self._end_enrolment)
         stack.push_async_callback(self._announce_restart)
@@ -227,6 +233,7 @@ class Worker:
             self._logs,
             self._runtime,
             lambda: self.handover.announced,
+            self._leases,
         )
         self._node.labels = enrolment.labels
         await enrolment.start()
@@ -311,6 +318,7 @@ class Worker:
                 ),
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
                 "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership),
+                "flota.v1.VolumeRounds": RoundCalls(self._copies, self._shadows, lambda: self._membership()[0]),
             }
         )
         await server.start()

@@ -20,7 +20,7 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
 from flota.worker.runtime import mounts
-from flota.worker.transfer import sessions
+from flota.worker.transfer import journal, sessions
 from flota.worker.volumes import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
 
 _log = structlog.get_logger("volumes")
@@ -85,6 +85,7 @@ class Copies:
         )
         async with self._copy_alone(request.name):
             await self._prepare(request)
+            await self._release(name, request.recorded_serial)
             async with sessions.receiving(identity, host, self.volumes.directory / name, request) as receiver:
                 self._receivers[request.name] = receiver
                 self.volumes.receiving.add(name)
@@ -93,6 +94,9 @@ class Copies:
                 finally:
                     del self._receivers[request.name]
                     self.volumes.receiving.discard(name)
+
+    async def _release(self, name: str, serial: int) -> bool:
+        return await to_the_end(asyncio.to_thread(journal.release, self.volumes.directory / name, serial))
 
     async def _prepare(self, request: ReceiveVolumeRequest) -> None:
         name = copy_name(request.name)
@@ -117,13 +121,13 @@ class Copies:
             there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
             if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
                 copy, there = there, None
-            elif copy is not None and (self.volumes.directory / copy.name / "journal").exists():
+            elif copy is not None and await self._release(copy.name, request.serial):
                 await sessions.replay(self.volumes.directory / copy.name)
                 copy = self._plain(copy.name, as_copy=True)
             if copy is None or not copy.serial:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
             # A round of copies may have come after the one that the managers know.
-            if copy.name != name and (copy.epoch != request.epoch or copy.serial < request.serial):
+            if copy.name != name and not state <= (copy.epoch, copy.serial) < (new_state[0], 0):
                 raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
             aside = await self._set_aside(there) if there is not None else ""
             if copy.name != name:
@@ -157,12 +161,13 @@ class Copies:
         is_untouched = not (self.volumes.directory / request.name / "users").exists()
         return bool(volume.copy_of) or (is_untouched and volume.serial > 0 and volume.epoch == request.epoch + 1)
 
-    async def set_aside(self, name: str) -> str:
-        """Rename a volume that is not the home's to NAME.diverged-EPOCH; returns that name, or "" if it had no data."""
+    async def set_aside(self, name: str, epoch: int) -> str:
+        """Rename the volume of a former home, up to `epoch`, to NAME.diverged-EPOCH; returns that name, or ""."""
         check_name(name)
         async with self.volumes.lock(name):
             volume = self._plain(name)
-            return await self._set_aside(volume) if volume is not None else ""
+            is_former = volume is not None and volume.epoch <= epoch and not volume.copy_of
+            return await self._set_aside(volume) if volume is not None and is_former else ""
 
     async def _set_aside(self, volume: Volume) -> str:
         if users := self.volumes.users(volume.name):

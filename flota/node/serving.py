@@ -140,7 +140,15 @@ def socket_server(node: Node) -> grpc.aio.Server:
             ForwardedServices(service_paths("Tasks"), lambda: _for_tasks(node), _GONE.format("manager or worker")),
             ForwardedServices(
                 service_paths(
-                    "Control", "Logs", "NetworkChecks", "NodeDisks", "NodeUpgrades", "NodeVolumes", "Users", "Audit"
+                    "Control",
+                    "Logs",
+                    "NetworkChecks",
+                    "NodeDisks",
+                    "NodeUpgrades",
+                    "NodeVolumes",
+                    "VolumeCopies",
+                    "Users",
+                    "Audit",
                 ),
                 lambda: node.require_manager().channel,
                 _GONE.format("manager"),

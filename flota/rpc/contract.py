@@ -14,6 +14,7 @@ _FILES = (
     *("audit", "ca", "checks", "containers", "control", "disks", "dispatcher", "images"),
     *("local", "logs", "raft", "tasks", "upgrades", "users", "volumes"),
     "volume_transfers",
+    *("volume_copies", "volume_rounds"),
 )
 _MODULES = [import_module(f"flota.v1.{name}_pb2") for name in _FILES]
 

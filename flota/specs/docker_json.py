@@ -43,7 +43,9 @@ KEYS = {
     "Mount.volume_nocopy": "VolumeOptions.NoCopy", "Mount.volume_subpath": "VolumeOptions.Subpath",
     "Mount.volume_labels": "VolumeOptions.Labels", "Mount.volume_driver": "VolumeOptions.DriverConfig",
     "Mount.volume_node_affinity": "VolumeOptions.Affinity", "Mount.image_subpath": "ImageOptions.Subpath",
-    "Mount.volume_on_loss": "VolumeOptions.OnLoss",
+    "Mount.volume_on_loss": "VolumeOptions.OnLoss", "Mount.volume_copies": "VolumeOptions.Copies",
+    "Mount.volume_copy_every": "VolumeOptions.CopyEvery", "Mount.volume_copy_pause": "VolumeOptions.CopyPause",
+    "Mount.volume_lease": "VolumeOptions.Lease",
     "Mount.tmpfs_size_bytes": "TmpfsOptions.SizeBytes", "Mount.tmpfs_mode": "TmpfsOptions.Mode",
     # Only for standalone containers.
     "Mount.tmpfs_options": "",
@@ -87,6 +89,7 @@ OURS = frozenset({
     "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
     "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
+    "Mount.volume_copies", "Mount.volume_copy_every", "Mount.volume_copy_pause", "Mount.volume_lease",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",
     "PortConfig.last_published_port", "PortConfig.interface", "ServiceSpec.balance",
 })  # fmt: skip

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from flota.specs.volume_copies import is_copied, is_leased
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss, UpdateConfig
 
@@ -53,11 +54,12 @@ def on_loss(mount: Mount, swarm: ClusterSpec | None) -> "OnLoss.ValueType":
     """The rule for this mount. Unspecified only in a swarm of an earlier release whose admin has not chosen."""
     if mount.volume_on_loss:
         return mount.volume_on_loss
-    if mount.volume_node_affinity:
+    if mount.volume_node_affinity or is_copied(mount) or is_leased(mount):
         return OnLoss.ON_LOSS_WAIT
     return swarm.volume_on_loss if swarm is not None else OnLoss.ON_LOSS_UNSPECIFIED
 
 
 def awaited_volume(spec: ServiceSpec, swarm: ClusterSpec | None) -> Mount | None:
     """A volume for whose sake no task of the service gets a successor elsewhere while it may still run."""
-    return next((mount for mount in written_alone(spec) if on_loss(mount, swarm) == OnLoss.ON_LOSS_WAIT), None)
+    waiting = (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
+    return next((mount for mount in written_alone(spec) if on_loss(mount, swarm) in waiting), None)

@@ -58,7 +58,7 @@ ORDINARY = _names(
         "Device": "source target permissions",
         "Mount": """
             target read_only bind_propagation bind_nonrecursive bind_create_source bind_writable_below volume_nocopy
-            volume_on_loss
+            volume_on_loss volume_copies volume_copy_every volume_copy_pause volume_lease
             volume_subpath volume_node_affinity tmpfs_size_bytes tmpfs_mode tmpfs_options image_subpath
         """,
         "ResourceRequirements": """

@@ -9,6 +9,7 @@ tasks stand for the events of containers, which Docker tells only of one's own m
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from flota.manager.control import volume_events
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import StackObject, StoreObject
 from flota.specs.schedules import run_name, state_word
@@ -20,7 +21,7 @@ from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")
-KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "notifier")
+KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "notifier", "volume_home")
 # What the command line keeps for itself in configs is no news.
 _RECORD = "flota.stack.record"
 _STACK = "com.docker.stack.namespace"
@@ -58,7 +59,9 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
         case ServiceHistory() | AuditPage():
             # The service's own event says it.
             return None
-        case Stack() | StoredRevision() | StackRun() | StackBatch() | VolumeHome():
+        case VolumeHome() as home:
+            action, attributes = volume_events.of_copies(home, old)
+        case Stack() | StoredRevision() | StackRun() | StackBatch():
             return None
         case _:
             attributes = _named(event.object)
@@ -66,7 +69,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
         return None
     made = SwarmEvent(
         at=event.at,
-        kind=event.word,
+        kind="volume" if isinstance(event.object, VolumeHome) else event.word,
         action=action,
         id=event.object.id,
         attributes={key: value for key, value in attributes.items() if value},

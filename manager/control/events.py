@@ -20,6 +20,13 @@ from flota.v1.store_pb2 import SwarmEvent
 _AT_ONCE = 200
 
 
+class _Everything(Selection):
+    """Also the kinds that clients cannot watch: only their summaries are sent."""
+
+    def takes(self, word: str, thing: object) -> bool:
+        return True
+
+
 class Events(ControlBase):
     """The call that tells what happens."""
 
@@ -36,7 +43,7 @@ class Events(ControlBase):
             before, past = store.earlier_events if since is not None else (), watcher.take()
             buffer = EventBuffer(self.max_waiting)
             self._streams.add(buffer)
-            pump = asyncio.create_task(buffer.fill(watcher, Selection(())))
+            pump = asyncio.create_task(buffer.fill(watcher, _Everything(())))
             try:
                 for event in before:
                     if _within(event.at, since, until):

@@ -8,6 +8,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 from flota.base.background import TaskGroup
 from flota.manager.metrics.certificates import CertificateMetrics
 from flota.manager.metrics.services import ServiceMetrics
+from flota.manager.metrics.volume_copies import CopyMetrics
 from flota.manager.store import Event, Store, WatchClosed
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
@@ -32,6 +33,7 @@ class StoreMetrics:
         self.plain = {word: Gauge(f"flota_manager_{word}s", text, registry=registry) for word, text in plain.items()}
         self._services = ServiceMetrics(store, registry)
         self._certificates = CertificateMetrics(store, registry)
+        self._copies = CopyMetrics(store, registry)
         self._clear()
 
     async def run(self) -> None:
@@ -39,6 +41,7 @@ class StoreMetrics:
         async with TaskGroup() as group:
             group.create_task(self._services.run())
             group.create_task(self._certificates.run())
+            group.create_task(self._copies.run())
             group.create_task(self._follow())
 
     async def _follow(self) -> None:

@@ -28,6 +28,8 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
         tx.check_level("--lost-after", 4)
     if any(mount.volume_on_loss for mount in spec.task.container.mounts):
         tx.check_level("on-loss of a mount", 4)
+    if any(mount.volume_copies or mount.HasField("volume_lease") for mount in spec.task.container.mounts):
+        tx.check_level("a mount with copies or a lease", 4)
 
 
 def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:

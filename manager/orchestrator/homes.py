@@ -105,7 +105,11 @@ class Homes(WatchLoop):
                 self._note_node(thing, old, removed)
             elif isinstance(thing, Service) and removed:
                 nodes = self._store.nodes
-                self._homes |= {home.id: None for home in self._store.volume_homes if nodes.get(home.node_id) is None}
+                self._homes |= {
+                    home.id: None
+                    for home in self._store.volume_homes
+                    if nodes.get(home.node_id) is None or thing.spec.annotations.name in home.writers
+                }
             elif isinstance(thing, Service):
                 self._touch_service(thing)
             elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:

@@ -12,6 +12,7 @@ from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
 from flota.specs.service_tasks import is_job
 from flota.specs.task_templates import expand
+from flota.specs.volume_copies import lease_of
 from flota.specs.volume_writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_set_aside
@@ -28,9 +29,13 @@ def has_several_replicas(service: Service) -> bool:
 
 
 def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
-    """A stand-in would lack this volume's data, or write to it beside the task. Unless the service has a lost-after."""
+    """A stand-in would lack this volume's data, or write to it beside the task.
+
+    Unless the service has a lost-after, and no lease: a task with a lease is ended by controllers/leases.
+    """
     mount = awaited_volume(service.spec, cluster.spec if cluster is not None else None)
-    return mount.source if mount is not None and not service.spec.lost_after.ByteSize() else ""
+    is_leased = lease_of(service.spec.task.container.mounts) > 0
+    return mount.source if mount is not None and (is_leased or not service.spec.lost_after.ByteSize()) else ""
 
 
 def lost_after(service: Service, cluster: Cluster | None) -> float:
@@ -93,6 +98,8 @@ def waiting_in_words(task: Task, service: Service | None, node: Node | None, clu
     if is_restarting(node):
         return f"flota on {name} is stopped or restarts: waiting for it until {_time(seconds(node.status.back_by))}"
     at = lost_at(service, node, cluster)
+    if lease := lease_of(task.spec.container.mounts):
+        return f"{name} is silent: the task is replaced when its lease of {lease:g} s has run out"
     if volume := _awaited_volume(service, cluster):
         return (
             f"{name} is silent: waiting for it, as the task is the only writer of volume {expand(volume, task, node)}"

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.rules.mounts import TEMPLATE
+from flota.specs.volume_copies import is_copied, is_leased
 from flota.v1.network_options import PARENT_OPTION, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -26,6 +27,7 @@ class Binding:
     """A volume that keeps a task to the nodes with its data (homes.py)."""
 
     volume: str
+    # Empty if its home answers, and has lost it.
     node_ids: tuple[str, ...]
     hostnames: tuple[str, ...]
 
@@ -52,6 +54,8 @@ class Demand:
     # Named volumes whose nodes the task goes to, once there are some.
     volumes: tuple[str, ...] = ()
     homes: tuple[Binding, ...] = ()
+    # A mount has copies or a lease, which an older worker would ignore.
+    copies: bool = False
     # Network devices through which its networks are in the LAN.
     devices: tuple[str, ...] = ()
     # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.
@@ -85,6 +89,7 @@ class Demand:
             max_replicas=placement.max_replicas,
             binpack=(placement.strategy or strategy) == BINPACK and fills_nodes(task.spec),
             volumes=bound_volumes(task),
+            copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             devices=_devices(task, find_network),
         )
 

@@ -121,6 +121,8 @@ def _other_holders(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
     """Which volumes a task waits for, and what keeps it from their node."""
     where = ", ".join(f"volume {home.volume} on {' or '.join(home.hostnames)}" for home in demand.homes)
+    if lost := next((home for home in demand.homes if not home.node_ids), None):
+        return f"waits for {where}: that node has lost it; `flota volume promote {lost.volume}` goes on from a copy"
     info = nodes.nodes.get(demand.homes[0].node_ids[0])
     if info is None:
         return f"waits for {where}: that node was removed"
@@ -191,6 +193,13 @@ FILTERS = (
         "its volumes are not on 1 node",
         "its volumes are not on {n} nodes",
         _other_holders,
+    ),
+    Filter(
+        "release",
+        lambda demand, info, nodes: not demand.copies or info.node.description.copies_volumes,
+        "flota on 1 node is too old for copies and leases",
+        "flota on {n} nodes is too old for copies and leases",
+        lambda demand, info, nodes: "its flota is too old for copies and leases: upgrade it",
     ),
     Filter(
         "network devices",

@@ -55,10 +55,20 @@ def has_run(task: Task) -> bool:
 
 def is_void(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether its node answers, and has no such volume: that was removed, or no task got as far as creating it."""
+    return _is_missing(home, tables) and not _is_insured(home, tables)
+
+
+def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether a service counts on copies of it: an empty directory must then never take its place."""
+    has_copies = bool(home.copies) or home.HasField("promoted")
+    return has_copies and any(tables.services.by_name(writer) is not None for writer in home.writers)
+
+
+def _is_missing(home: VolumeHome, tables: ReadTables) -> bool:
     node = tables.nodes.get(home.node_id)
     if node is None or node.status.state != NodeState.NODE_STATE_READY or _reports(node, home.name):
         return False
-    return all(
+    return _is_insured(home, tables) or all(
         is_terminal(task) and not has_run(task) for task in mounting(home.name, tables.tasks.by("node", node.id))
     )
 
@@ -177,6 +187,11 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     for service, name, mount, writers in _followed(task, tables):
         places = _places(name, service, writers, tables)
         rule = _rule(name, mount, service, writers, tables)
+        home = _home_for(name, service, tables)
+        if home is not None and _is_insured(home, tables) and _is_missing(home, tables):
+            if rule != OnLoss.ON_LOSS_EMPTY:
+                found.append(Binding(name, (), (home.hostname,)))
+            continue
         if rule == OnLoss.ON_LOSS_EMPTY:
             places = {id: places[id] for id in places if _may_take(task, tables.nodes.get(id))}
         elif rule == OnLoss.ON_LOSS_UNSPECIFIED:

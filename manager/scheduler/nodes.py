@@ -382,5 +382,6 @@ def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
         and (not (demand.volumes or demand.homes) or has_data(demand, info, nodes))
         and (not demand.constraints or node_fits(demand.constraints, info.node))
         and platform_fits(demand.platforms, info.node)
+        and (not demand.copies or info.node.description.copies_volumes)
         and (not demand.devices or not missing_devices(demand, info))
     )

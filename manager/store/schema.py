@@ -10,6 +10,7 @@ from typing import Any
 
 from flota.specs.schedules import is_swarm_cronjob
 from flota.specs.task_templates import expand
+from flota.specs.volume_copies import is_copied, is_leased
 from flota.specs.volume_writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.notifications_pb2 import Notifier
@@ -17,6 +18,7 @@ from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
+from flota.v1.types_pb2 import TaskState
 
 StackObject = Stack | StoredRevision | StackRun | StackBatch
 StoreObject = (
@@ -96,7 +98,23 @@ def _task_keys(task: Task) -> list[Iterable[Hashable]]:
         _task_networks(task),
         _secrets(spec),
         _configs(spec),
+        _leases(task) if spec.container.mounts else (),
     ]
+
+
+# The keys under which the indices "lease" and "copied" have all their objects.
+ANY_LEASE = ANY_COPIED = ""
+
+
+def leased_volumes(task: Task) -> set[str]:
+    """The volumes for which a task needs a lease, from its assignment to its end."""
+    if not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
+        return set()
+    return {expand(mount.source, task, None) for mount in task.spec.container.mounts if is_leased(mount)}
+
+
+def _leases(task: Task) -> Iterable[str]:
+    return names | {ANY_LEASE} if (names := leased_volumes(task)) else ()
 
 
 def _volumes(service: Service) -> Iterable[str]:
@@ -105,6 +123,14 @@ def _volumes(service: Service) -> Iterable[str]:
         return ()
     task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=1)
     return {expand(mount.source, task, None) for mount in mounts}
+
+
+def _asks_for_copies(service: Service) -> Iterable[str]:
+    return (ANY_COPIED,) if any(map(is_copied, service.spec.task.container.mounts)) else ()
+
+
+def _has_copies(home: VolumeHome) -> Iterable[str]:
+    return (ANY_COPIED,) if home.copies or home.copy_trouble or home.former_homes else ()
 
 
 def _member(node: Node) -> tuple[int, ...]:
@@ -150,6 +176,7 @@ KINDS: dict[str, Kind] = {
                 "port": _published_ports,
                 "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
+                "copied": _asks_for_copies,
             },
         ),
         Kind(
@@ -165,6 +192,7 @@ KINDS: dict[str, Kind] = {
                 "network": _task_networks,
                 "secret": lambda task: _secrets(task.spec),
                 "config": lambda task: _configs(task.spec),
+                "lease": _leases,
             },
             _task_keys,
         ),
@@ -183,7 +211,7 @@ KINDS: dict[str, Kind] = {
             "volume_home",
             VolumeHome,
             None,
-            {"name": lambda home: (home.name,), "node": lambda home: (home.node_id,)},
+            {"name": lambda home: (home.name,), "node": lambda home: (home.node_id,), "copied": _has_copies},
             since=4,
         ),
     )

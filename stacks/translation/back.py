@@ -12,7 +12,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from flota.specs.defaults import MONITOR_SECONDS, PARALLELISM, RESTART_DELAY_SECONDS
 from flota.specs.syntax.devices import format_device
-from flota.specs.syntax.mounts import AFFINITY, ON_LOSS
+from flota.specs.syntax.mounts import AFFINITY, DURATIONS, ON_LOSS
 from flota.specs.syntax.ports import INTERFACE, PROXY_PROTOCOL
 from flota.specs.syntax.security_options import written
 from flota.specs.syntax.units import format_cpus, format_duration, nanoseconds_of
@@ -159,12 +159,18 @@ def _mount(mount: Mount, volumes: Mapping[str, str]) -> Tree:
             labels={} if NAMESPACE in mount.volume_labels else own_labels(mount.volume_labels),
         )
         | ({AFFINITY: "node"} if mount.volume_node_affinity else {})
-        | ({ON_LOSS: word(OnLoss, mount.volume_on_loss)} if mount.volume_on_loss else {}),
+        | ({ON_LOSS: word(OnLoss, mount.volume_on_loss)} if mount.volume_on_loss else {})
+        | ({EXTENSION: copies} if (copies := _copies_tree(mount)) else {}),
         image=some(subpath=mount.image_subpath),
         tmpfs=some(
             size=str(mount.tmpfs_size_bytes or ""), mode=f"{mount.tmpfs_mode:04o}" if mount.tmpfs_mode else None
         ),
     )
+
+
+def _copies_tree(mount: Mount) -> Tree:
+    times = {key: nanoseconds_of(getattr(mount, field)) for key, field in DURATIONS.items()}
+    return some(copies=mount.volume_copies or None) | {key: format_duration(at) for key, at in times.items() if at}
 
 
 def volume_tree(mount: Mount, key: str, stack: str) -> Tree:

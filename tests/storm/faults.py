@@ -56,7 +56,7 @@ def flap(storm):
 
 def stall(storm):
     node, seconds = storm.pick_node(), storm.random.choice(_SECONDS)
-    with storm.fault(f"flota stalls on {node} for {seconds} s", [node]), _suspended(storm, node):
+    with storm.fault(f"flota stalls on {node} for {seconds} s", [node]), suspended(storm, node):
         time.sleep(seconds)
 
 
@@ -67,7 +67,7 @@ def slow_start(storm):
         before = one.daemon
         os.kill(one.pid, signal.SIGHUP)
         storm.wait(lambda: one.daemon not in ("", before), f"{node} starts a new daemon")
-        with _suspended(storm, node):
+        with suspended(storm, node):
             time.sleep(seconds)
         storm.wait_until_back([node])
 
@@ -165,14 +165,16 @@ def _partition(storm, nodes, seconds):
 
 
 @contextmanager
-def _suspended(storm, node):
-    """Suspend flota's processes on a node of the lab. Containers have their own PID namespaces, and run on."""
+def suspended(storm, node):
+    """Suspend flota's processes on a node of the lab, but not the containers' keepers. Containers run on."""
     init = Path(f"/proc/{storm.lab.nodes[node].pid}")
     identity = [(init / link).readlink() for link in ("ns/pid", "exe")]
     handles = []
     try:
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
+                if b"keeper_program" in (process / "cmdline").read_bytes():
+                    continue
                 if process != init and [(process / link).readlink() for link in ("ns/pid", "exe")] == identity:
                     handles.append(os.pidfd_open(int(process.name)))
                     signal.pidfd_send_signal(handles[-1], signal.SIGSTOP)

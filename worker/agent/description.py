@@ -105,6 +105,7 @@ def describe(
             memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
             generic=[*generic, *(one for one in devices if one.kind not in said)],
         ),
+        copies_volumes=True,
         engine=EngineDescription(version=_VERSION, labels=dict(config.engine_labels)),
         tls_info=_tls_info(identity) if identity is not None else None,
         data_path_address=config.data_path_address,

@@ -47,6 +47,10 @@ class Managers:
         self._rng.shuffle(new)
         self._line = [address for address in self._line if address in told or address == self._good] + new
 
+    def known(self) -> list[str]:
+        """All of them, in an order that failures do not change."""
+        return sorted(self._line or self._last_resort)
+
     def candidates(self) -> list[str]:
         """Those to try now, all at once, the most promising first; empty when none is known."""
         everybody = [*self._line, *self._last_resort]

@@ -103,6 +103,10 @@ class Cgroups:
             return _text(self._memory / container_id / "cgroup.freeze") == "1"
         return _text(CGROUPS / "freezer" / self._parent / container_id / "freezer.state") in ("FROZEN", "FREEZING")
 
+    def freezer_group(self, container_id: str) -> str:
+        """The directory of the group through which the container is frozen."""
+        return f"{self._memory if self._unified else CGROUPS / 'freezer' / self._parent}/{container_id}"
+
     def is_all_frozen(self, container_id: str) -> bool:
         """Whether all of its processes are frozen by now (v2; on v1 freezing is synchronous)."""
         events = self._memory / container_id / "cgroup.events"

@@ -218,6 +218,10 @@ class Monitored:
             with suppress(ProcessLookupError):
                 signal.pidfd_send_signal(self._init, number)
 
+    def pidfd(self) -> int:
+        """A pidfd of the container's first process for the caller to close; -1 if it has ended."""
+        return os.dup(self._init) if self._init >= 0 else -1
+
     def close(self) -> None:
         """Stop watching."""
         self._close_descriptors()

@@ -5,7 +5,8 @@ in one first awaits `thawed`. After a restart the worker asks the kernel which c
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from flota.worker.runtime import processes
 from flota.worker.runtime.cgroups import Cgroups
@@ -25,6 +26,24 @@ class Freezer:
         self._cgroups = cgroups
         # Frozen containers; the event is set when the container is thawed.
         self._frozen: dict[str, asyncio.Event] = {}
+        # Likewise those that a helper process freezes for a moment, to copy their volumes.
+        self._resting: dict[str, asyncio.Event] = {}
+
+    @contextmanager
+    def resting(self, container_ids: Iterable[str]) -> Iterator[None]:
+        """While the block lasts, `thawed` waits for these containers."""
+        over, ids = asyncio.Event(), set(container_ids)
+        self._resting |= dict.fromkeys(ids, over)
+        try:
+            yield
+        finally:
+            self._resting = {id: event for id, event in self._resting.items() if event is not over}
+            over.set()
+
+    async def rested(self, container_id: str) -> None:
+        """Wait until the container is not `resting`."""
+        while (over := self._resting.get(container_id)) is not None:
+            await over.wait()
 
     def adopt(self, container_ids: Iterable[str]) -> None:
         """Ask the kernel which of these containers are frozen, after a restart."""
@@ -38,6 +57,7 @@ class Freezer:
 
     async def freeze(self, container_id: str) -> None:
         """Freeze a container and wait until all its processes are frozen. Raises ContainerError, after thawing it."""
+        await self.rested(container_id)
         if container_id in self._frozen:
             return
         self._frozen[container_id] = asyncio.Event()
@@ -71,7 +91,7 @@ class Freezer:
 
     async def thawed(self, container_id: str) -> None:
         """Wait until the container is not frozen."""
-        while (frozen := self._frozen.get(container_id)) is not None:
+        while (frozen := self._frozen.get(container_id) or self._resting.get(container_id)) is not None:
             await frozen.wait()
 
     def forget(self, container_id: str) -> None:

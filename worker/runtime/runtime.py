@@ -21,7 +21,7 @@ import secrets
 import shutil
 import signal
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -62,6 +62,7 @@ from flota.worker.runtime.create import Maker, rotation_of
 from flota.worker.runtime.exec import CannotRun, Command
 from flota.worker.runtime.exec_spec import Execution, process_of
 from flota.worker.runtime.filters import Filters
+from flota.worker.runtime.keepers import Keepers
 from flota.worker.runtime.machine import RuntimeUnavailable
 from flota.worker.runtime.monitor import Monitored, Record
 from flota.worker.runtime.oci import Program
@@ -147,6 +148,7 @@ class Runtime:
         # The kernel has one lock for changes of control groups: more threads would only wait for it.
         self._cgroup_thread = Threads("cgroups")
         await self._in_thread(self._cgroups.prepare)
+        self.keepers = Keepers(self._bundles, self._cgroups, self._cgroup_thread, lambda id: self._known(id).pidfd())
         self._machine = machine.with_swap_known(self._machine)
         self._gauges = Gauges(self._machine)
         filters = Filters(self._program.state_root)
@@ -257,6 +259,7 @@ class Runtime:
 
     async def launch(self, container_id: str) -> Running:
         """Start a created container's program. Raises ContainerError."""
+        await self._freezer.rested(container_id)
         one = self._known(container_id)
         await self._program.start(container_id)
         return Running(one.record.pid, container_id)
@@ -291,6 +294,10 @@ class Runtime:
         if not self.runs(container_id) or not self._program.started(container_id):
             raise ContainerError(f"container {container_id} does not run")
         await self._freezer.freeze(container_id)
+
+    def resting(self, container_ids: Sequence[str]) -> AbstractContextManager[None]:
+        """Health checks and commands in these containers wait while the block lasts: a helper freezes them."""
+        return self._freezer.resting(container_ids)
 
     async def resume(self, container_id: str) -> None:
         """Resume a paused container. Raises ContainerError."""
@@ -338,6 +345,7 @@ class Runtime:
 
         Raises BadContainer (invalid options), CannotRun, ContainerError when the container does not run.
         """
+        await self._freezer.rested(container_id)
         known, paths = self._known(container_id), self._paths(container_id)
         if known.has_ended or not self._program.started(container_id):
             raise ContainerError(f"container {container_id} does not run")
@@ -492,6 +500,8 @@ class Runtime:
             else:
                 phase = Phase.RUNNING if self._program.started(container_id) else Phase.CREATED
                 result[container_id] = ContainerState(phase, pid=record.pid)
+        for container_id in result:
+            self.keepers.end_freeze(container_id)
         self._freezer.adopt(name for name, one in result.items() if one.phase == Phase.RUNNING)
         return result
 

@@ -26,6 +26,7 @@ import structlog
 from flota.base.background import cancel
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
+from flota.specs.volume_copies import lease_of
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
@@ -73,6 +74,7 @@ _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
 _SIGNAL = ConfigChange.CONFIG_CHANGE_SIGNAL
 _LOST = "the container is gone: the node lost it, or was started anew"
+_NO_LEASE = "killed: its node could not renew its lease"
 _REMOVE = TaskState.TASK_STATE_REMOVE
 _HEALTHY, _UNHEALTHY = ContainerHealth.STATE_HEALTHY, ContainerHealth.STATE_UNHEALTHY
 
@@ -103,6 +105,8 @@ class Controller:
         self._parts = parts
         self._observed = observed
         self._predecessor = predecessor
+        # Seconds; 0 = it needs none.
+        self._lease = lease_of(task.spec.container.mounts) if task.service_id else 0.0
         self._launched = found is not None and (
             found.phase == Phase.RUNNING or (found.phase == Phase.ENDED and self.status.state >= STARTING)
         )
@@ -189,7 +193,7 @@ class Controller:
     async def run(self) -> None:
         """Returns when everything of the task is removed. Cancelled: the worker stops, the container runs on."""
         if not is_over(self.status.state):
-            outcome = await self._run_steps()
+            outcome = await self._run_with_lease()
             with self._parts.endings.one():
                 await self._leave_networks()
                 self._observe(outcome.state, outcome.message, outcome.error, outcome.exit)
@@ -204,6 +208,20 @@ class Controller:
         await self._removed.wait()
 
     # The steps.
+
+    async def _run_with_lease(self) -> Outcome:
+        leases = self._parts.leases
+        if leases is None or not self._lease:
+            return await self._run_steps()
+        if self._launched:
+            leases.hold(self.id, self._lease)
+        try:
+            outcome = await self._run_steps()
+        finally:
+            leases.release(self.id)
+        if outcome.state == FAILED and leases.has_run_out(self.id):
+            return replace(outcome, error=_NO_LEASE)
+        return outcome
 
     async def _run_steps(self) -> Outcome:
         try:
@@ -227,7 +245,7 @@ class Controller:
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
         now = asyncio.get_running_loop().time
-        while self.status.state == RUNNING and not self._parts.again:
+        while self.status.state == RUNNING and not self._parts.again and not self._lease:
             delay = self._restarts.ended(self.task, self.status, outcome, time.time())
             if delay is None:
                 break
@@ -314,6 +332,9 @@ class Controller:
         while not self._launched and (other := self._predecessor(self)) is not None:
             self._observe(STARTING, f"waiting for its predecessor {other.id[:12]} on this node")
             await asyncio.sleep(_LOOK)
+        if not self._launched and self._lease and self._parts.leases is not None:
+            self._observe(STARTING, "waiting for its lease")
+            await self._parts.leases.acquire(self.id, self._lease)
         if not self._launched:
             self._launched = True
             try:
@@ -517,7 +538,7 @@ class Controller:
             return
         now = time.time_ns()
         self.status = status = TaskStatus(state=state, message=message, error=error, unready=unready)
-        status.lost = error == _LOST or (exit is not None and exit.by_reboot)
+        status.lost = error in (_LOST, _NO_LEASE) or (exit is not None and exit.by_reboot)
         status.timestamp.seconds, status.timestamp.nanos = divmod(now, 1_000_000_000)
         if self._launched:
             status.container.container_id = container_id(self.id)

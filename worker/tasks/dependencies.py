@@ -11,6 +11,7 @@ from flota.overlay import Sandbox
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.images.config import ImageConfig
+from flota.worker.leases import Leases
 from flota.worker.runtime.container import Container, Exit, PlacedFile, Running
 from flota.worker.runtime.processes import Completed
 from flota.worker.tasks.endings import Endings
@@ -113,3 +114,5 @@ class TaskDependencies:
     # Whether the managers will deal with a crashed task, or none answers within so many seconds (worker/autonomy.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     endings: Endings = field(default_factory=Endings)
+    # None for containers without a service.
+    leases: Leases | None = None

@@ -79,6 +79,11 @@ class Tasks:
         controller = self._controllers.get(task_id)
         return controller.health if controller is not None else None
 
+    def only_reads(self, container_id: str, volume: str) -> bool:
+        """Whether the container is a task's that cannot write to the volume."""
+        task = self.get(container_id)
+        return task is not None and volume not in self._written_volumes(task)
+
     @property
     def running(self) -> int:
         """The number of running programs."""

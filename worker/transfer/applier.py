@@ -78,8 +78,14 @@ class Applier:
             path = file.opening.path if file is not None else change.path
             raise TransferError(f"{path[:200]!r} cannot be written: {error.strerror or error}") from None
 
-    def sync(self) -> None:
-        """Finish the pass, and put it on the disk."""
+    @property
+    def open_file(self) -> int:
+        """The descriptor of the file between its CREATE or PATCH and its CLOSE."""
+        assert self._file is not None
+        return self._file.descriptor
+
+    def finish(self) -> None:
+        """Finish the pass."""
         if self._file is not None:
             raise TransferError("a pass ended in the middle of a file")
         directories, self._directories = self._directories, {}
@@ -90,6 +96,10 @@ class Applier:
                 attributes.write(directory, attributes.unpack(wanted.attributes), wanted.modified)
                 self.index.put(path, Entry(attributes.read(directory, os.fstat(directory)), wanted.modified))
                 self._note_unsynced(path)
+
+    def sync(self) -> None:
+        """Finish the pass, and put it on the disk."""
+        self.finish()
         unsynced, self._unsynced = self._unsynced, set()
         if unsynced is None:
             system.sync_file_system(self._root)

@@ -39,7 +39,7 @@ class TransferCalls:
 
     async def MeasureVolumes(self, request: MeasureVolumesRequest, context: Any) -> MeasureVolumesResponse:
         """Walks the volumes."""
-        with _as_api_errors():
+        with as_api_errors():
             return await asyncio.to_thread(self._measure, list(request.names))
 
     def _measure(self, names: list[str]) -> MeasureVolumesResponse:
@@ -62,7 +62,7 @@ class TransferCalls:
         """Until the sender leaves."""
         if not request.sender_node_id or not request.home_id:
             raise InvalidArgument("sender_node_id and home_id are needed")
-        with _as_api_errors():
+        with as_api_errors():
             async with self._copies.receiving(*self._membership(), request) as receiver:
                 async for message in receiver.messages():
                     yield message
@@ -71,7 +71,7 @@ class TransferCalls:
         """A pass of the live volume for each request."""
         if (first := await anext(requests, None)) is None:
             return
-        with _as_api_errors():
+        with as_api_errors():
             async with AsyncExitStack() as stack:
                 source = self._copies.source(first.name, first.epoch)
                 sending = sessions.sending(self._membership()[0], source, first.peer, first.bytes_per_second)
@@ -86,12 +86,12 @@ class TransferCalls:
 
     async def AdoptCopy(self, request: AdoptCopyRequest, context: Any) -> AdoptCopyResponse:
         """May be repeated."""
-        with _as_api_errors():
+        with as_api_errors():
             return AdoptCopyResponse(set_aside_as=await self._copies.adopt(request))
 
     async def RetireVolume(self, request: RetireVolumeRequest, context: Any) -> RetireVolumeResponse:
         """May be repeated."""
-        with _as_api_errors():
+        with as_api_errors():
             await self._copies.retire(request)
         return RetireVolumeResponse()
 
@@ -106,7 +106,8 @@ class TransferCalls:
 
 
 @contextmanager
-def _as_api_errors() -> Iterator[None]:
+def as_api_errors() -> Iterator[None]:
+    """Turn the errors of volumes and trees into FlotaErrors."""
     try:
         yield
     except (BadContainer, tree.TransferError) as error:

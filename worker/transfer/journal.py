@@ -1,7 +1,8 @@
 """Puts passes into a copy's directory, and records in its volume.json which state that has.
 
 Serial 0 says that the copy has no whole state. A staged pass keeps one at all times: it is written to `journal`,
-synced, and only then applied; after a crash it is applied again.
+synced, and only then applied; after a crash it is applied again. A held pass waits in `held-SERIAL` until it is known
+whether the other volumes of its round have arrived too.
 """
 
 import os
@@ -43,8 +44,8 @@ def apply(applier: Applier, changes: Iterable[Change]) -> Change:
     raise TransferError("a pass has no end")
 
 
-def stage(directory: Path, epoch: int, changes: Iterable[Change]) -> None:
-    """Write a pass, up to its END, into the journal."""
+def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = False) -> Change:
+    """Write a pass into the journal; returns its END."""
     unfinished = directory / f"{JOURNAL}.part"
     try:
         with unfinished.open("wb") as file:
@@ -54,10 +55,22 @@ def stage(directory: Path, epoch: int, changes: Iterable[Change]) -> None:
                 file.write(change.data)
             file.flush()
             os.fsync(file.fileno())
-        unfinished.rename(directory / JOURNAL)
+        unfinished.rename(directory / (f"held-{change.number}" if held else JOURNAL))
     finally:
         unfinished.unlink(missing_ok=True)
     _sync(directory)
+    return change
+
+
+def release(directory: Path, serial: int) -> bool:
+    """Make the held pass the journal if it has this serial, and else drop it. Whether there is a journal then."""
+    for held in directory.glob("held-*"):
+        if held.name == f"held-{serial}":
+            held.rename(directory / JOURNAL)
+        else:
+            held.unlink()
+        _sync(directory)
+    return (directory / JOURNAL).exists()
 
 
 def staged(directory: Path) -> Iterator[Change]:

@@ -88,21 +88,42 @@ def _refuse(connection: Connection, why: str) -> None:
         connection.flush()
 
 
+class Passes:
+    """Stores the passes of one sender in a copy. `whole` and `held`: see ReceiveVolumeRequest."""
+
+    def __init__(self, directory: Path, epoch: int, whole: bool, held: bool) -> None:
+        journal.replay(directory)
+        self.applier = Applier(directory / "_data", scan(directory / "_data"))
+        self._directory, self._epoch, self._whole, self._held = directory, epoch, whole, held
+        self._held_serial = 0
+
+    def store(self, begin: Change, changes: Iterator[Change]) -> Change:
+        """One pass, durably. Returns its END."""
+        directory, epoch = self._directory, self._epoch
+        if begin != Change(frames.BEGIN, "", epoch):
+            raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
+        if self._held_serial and journal.release(directory, self._held_serial):
+            _apply_pass(self.applier, directory, epoch, None)
+        had = journal.state(directory)
+        if not self._whole or not had[1]:
+            journal.record(directory, epoch, 0)
+            return _apply_pass(self.applier, directory, epoch, changes)
+        end = journal.stage(directory, epoch, _in_order(changes, had, epoch), self._held)
+        self._held_serial = end.number if self._held else 0
+        return end if self._held else _apply_pass(self.applier, directory, epoch, None)
+
+
 def _receive(connection: Connection, directory: Path, order: Order) -> None:
-    journal.replay(directory)
-    applier = Applier(directory / "_data", scan(directory / "_data"))
-    _tell(connection, applier.index)
-    epoch = order["epoch"]
+    passes = Passes(directory, order["epoch"], order["whole"], order["held"])
+    _tell(connection, passes.applier.index)
     while True:
         try:
             begin = connection.read()
         except EOFError:
             return
-        if begin != Change(frames.BEGIN, "", epoch):
-            raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
-        serial = _store_pass(applier, directory, epoch, _changes(connection, directory), order["whole"])
-        helper.say(epoch=epoch, serial=serial)
-        connection.write(Change(frames.DONE, data=applier.index.digest.to_bytes(16)))
+        end = passes.store(begin, _changes(connection, directory))
+        helper.say(epoch=order["epoch"], serial=end.number)
+        connection.write(Change(frames.DONE, data=end.data))
         connection.flush()
 
 
@@ -136,15 +157,12 @@ def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> It
         yield change
 
 
-def _store_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change], whole: bool) -> int:
-    had = journal.state(directory)
-    is_staged = whole and had[1] != 0
-    if is_staged:
-        journal.stage(directory, epoch, _in_order(changes, had, epoch))
+def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change] | None) -> Change:
+    """Those changes, or else the journal's. Returns the END, whose digest the copy then has."""
+    is_staged = changes is None
+    if changes is None:
         changes = journal.staged(directory)
         next(changes)
-    else:
-        journal.record(directory, epoch, 0)
     end = journal.apply(applier, changes)
     is_same = end.data == applier.index.digest.to_bytes(16)
     if is_staged and not is_same:
@@ -155,7 +173,7 @@ def _store_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator
     journal.record(directory, epoch, end.number)
     if is_staged:
         journal.discard(directory)
-    return end.number
+    return end
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ class Helper:
     """A helper process, which is started here and must be closed. Raises OSError."""
 
     def __init__(self, module: str) -> None:
-        command = (sys.executable, "-P", "-X", "utf8", "-m", f"flota.worker.transfer.{module}")
+        command = (sys.executable, "-P", "-X", "utf8", "-m", module)
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -69,7 +69,7 @@ class Helper:
 
 @asynccontextmanager
 async def _helper(module: str, **first_order: object) -> AsyncIterator[Helper]:
-    helper = Helper(module)
+    helper = Helper(f"flota.worker.transfer.{module}")
     try:
         helper.order(**first_order)
         yield helper
@@ -131,7 +131,7 @@ async def receiving(
     peer = TransferPeer(node_id=identity.node_id, host=host, token=secrets.token_hex(16))
     async with _helper(
         "receiver", identity=str(identity.directory), directory=str(directory), host=host, token=peer.token,
-        sender_id=request.sender_node_id, epoch=request.epoch, whole=request.whole,
+        sender_id=request.sender_node_id, epoch=request.epoch, whole=request.whole, held=request.held,
     ) as helper:  # fmt: skip
         yield Receiver(helper, peer)
 

@@ -10,6 +10,7 @@ _LAZY = {
     "ls": Lazy("flota.cli.commands.volume_ls", "ls", "List the volumes of all nodes"),
     "create": Lazy("flota.cli.commands.volume_create", "create", "Create a volume on a node"),
     "inspect": Lazy("flota.cli.commands.volume_ls", "inspect", "Show volumes in detail"),
+    "promote": Lazy("flota.cli.commands.volume_promote", "promote", "Go on from a copy after the loss of its home"),
     "rm": Lazy("flota.cli.commands.volume_rm", "rm", "Remove volumes"),
     "prune": Lazy("flota.cli.commands.volume_rm", "prune", "Remove unused volumes"),
 }

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from flota.cli import completion, volumes
+from flota.cli import completion, volume_homes, volumes
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
@@ -21,9 +21,14 @@ from flota.client.errors import Missing
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
+# Shown when a listed volume has a home.
+_OF_HOMES = (Column("Home", "HOME"), Column("Copies", "COPIES"))
 # Fields that only the volume's node knows, besides its size.
 _ASKED = ("Mountpoint", "Links")
 _MORE = {"Labels": "LABELS", "Mountpoint": "MOUNTPOINT", "Scope": "SCOPE", "Size": "SIZE", "Links": "LINKS"}
+_MORE |= {"Home": "HOME", "Copies": "COPIES"}
+# Seconds for the managers, where a command also works without them.
+_LOCAL_PATIENCE = 2.0
 
 
 @click.command(
@@ -43,6 +48,8 @@ _MORE = {"Labels": "LABELS", "Mountpoint": "MOUNTPOINT", "Scope": "SCOPE", "Size
 async def ls(session: Session, here: bool, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
     """List the named volumes of all nodes; on a worker, only its own.
 
+    HOME is the node of a volume with one writer, COPIES the nodes that have a copy, and its age.
+
     Some data comes from the nodes themselves: for --filter dangling, and sizes, links and mountpoints in --format. If a
     node does not answer, these show N/A, and none of its volumes pass the filter.
     """
@@ -59,12 +66,14 @@ async def ls(session: Session, here: bool, filters: tuple[str, ...], form: str |
         there = await volumes.asked_of(session, there, sizes) if ask else there
     found = [one for one in there if _may_pass(one, wanted) and _passes(one, wanted)]
     found.sort(key=lambda one: (natural(one.volume.name), natural(one.node)))
-    rows = [_row(one) for one in found]
     if quiet and form is None:
-        for name in dict.fromkeys(row["Name"] for row in rows):
+        for name in dict.fromkeys(one.volume.name for one in found):
             click.echo(name)
         return
-    print_rows(_COLUMNS, rows, form, more_headers=_MORE, labels=[one.volume.labels for one in found])
+    homes = await volume_homes.homes(session, limit=_LOCAL_PATIENCE if here else None)
+    rows = [{**_row(one), **homes.columns(one.volume.name, one.node)} for one in found]
+    columns = (*_COLUMNS, *_OF_HOMES) if any(row["Home"] for row in rows) else _COLUMNS
+    print_rows(columns, rows, form, more_headers=_MORE, labels=[one.volume.labels for one in found])
 
 
 def _may_pass(one: Placed, wanted: Filters) -> bool:
@@ -120,7 +129,8 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
     async def find(session: Session, name: str) -> Placed:
         return await _find(session, name, node_id)
 
-    await inspect_each(session, names, find, _shape, form)
+    homes = await volume_homes.homes(session, *names, limit=_LOCAL_PATIENCE)
+    await inspect_each(session, names, find, lambda one: _shape(one) | homes.shape(one.volume.name, one.node), form)
 
 
 async def _find(session: Session, name: str, node_id: str) -> Placed:

@@ -19,6 +19,7 @@ Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Con
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
 Control/GetStack Control/PlanStack Control/WatchStackRun
 Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
+VolumeCopies/ListHomes
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
@@ -38,6 +39,7 @@ NodeDisks/GetDiskUsage
 _ADMIN = """
 Tasks/Exec Tasks/Attach
 Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/TestNotifier
+VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade

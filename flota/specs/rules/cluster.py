@@ -39,6 +39,9 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     check_policies(spec)
     if spec.volume_on_loss:
         check_word("volume_on_loss", "volume on-loss", spec.volume_on_loss, OnLoss)
+        if spec.volume_on_loss == OnLoss.ON_LOSS_COPY:
+            allowed = "wait or empty is allowed; copy is for a mount that has copies"
+            raise SpecError.of("volume_on_loss", "volume on-loss", "copy", allowed)
     check_annotations(spec.annotations)
     with within("acme"):
         _check_acme(spec.acme)

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.rules.images import check_image
 from flota.specs.rules.templates import check_template
+from flota.specs.rules.volume_copies import check_copies
 from flota.specs.words import check_word
 from flota.v1.types_pb2 import Mount, OnLoss
 
@@ -55,6 +56,7 @@ def check_form(mount: Mount) -> None:
     check_word("bind_propagation", "mount propagation", mount.bind_propagation, Mount.Propagation)
     if mount.volume_on_loss:
         _check_on_loss(mount)
+    check_copies(mount)
     if mount.type == Mount.TYPE_BIND:
         if not mount.source.startswith(("/", "{{")):
             raise SpecError.of("source", "bind mount source", mount.source, ABSOLUTE_SOURCE)

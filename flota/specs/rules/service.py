@@ -22,6 +22,7 @@ from flota.specs.rules.names import (
 from flota.specs.rules.routes import check_routes
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
+from flota.specs.rules.volume_copies import check_copied_volumes
 from flota.specs.settings import SETTINGS
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.words import check_word, word
@@ -43,6 +44,7 @@ def check_service(spec: ServiceSpec) -> None:
         check_task(spec.task)
     _check_settings(spec)
     check_mode(spec)
+    check_copied_volumes(spec)
     for phase, config in (("update", spec.update), ("rollback", spec.rollback)):
         check_update(phase, config)
     with within("endpoint"):

@@ -7,8 +7,9 @@ from posixpath import isabs, normpath
 
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
+from flota.specs.rules.volume_copies import MOST_COPIES
 from flota.specs.syntax.pairs import read_pairs
-from flota.specs.syntax.units import parse_size
+from flota.specs.syntax.units import duration_message, parse_duration, parse_size
 from flota.specs.words import read_word, word, words
 from flota.v1.types_pb2 import Mount, OnLoss
 
@@ -16,6 +17,8 @@ from flota.v1.types_pb2 import Mount, OnLoss
 AFFINITY = "x-affinity"
 # Another one: whether a task waits for its volume's node, or starts without its data.
 ON_LOSS = "x-on-loss"
+# Keys of durations, here and under x-flota, and their fields.
+DURATIONS = {"every": "volume_copy_every", "pause": "volume_copy_pause", "lease": "volume_lease"}
 # Handling of mounts below a bind's source: included, and read-only like the bind (enabled, readonly) or not.
 RECURSIVE = ("enabled", "disabled", "writable", "readonly")
 _SYNONYMS = {
@@ -28,7 +31,7 @@ _SYNONYMS = {
 _KEYS = (
     *("type", "source", "target", "readonly", "consistency", "bind-propagation", "bind-nonrecursive", "bind-recursive"),
     *("bind-create-src", "volume-driver", "volume-opt", "volume-label", "volume-nocopy", "volume-subpath"),
-    *("tmpfs-size", "tmpfs-mode", "image-subpath", "affinity", "on-loss"),
+    *("tmpfs-size", "tmpfs-mode", "image-subpath", "affinity", "on-loss", "copies", "every", "pause", "lease"),
 )
 # These may stand without a value.
 _ALONE = ("readonly", "ro", "volume-nocopy", "bind-nonrecursive", "bind-create-source", "bind-create-src")
@@ -114,6 +117,12 @@ def _set(mount: Mount, key: str, value: str, whole: str) -> None:
             mount.volume_node_affinity = True
         case "on-loss":
             mount.volume_on_loss = read_word(OnLoss, value, "on-loss", whole)
+        case "copies":
+            if not re.fullmatch("[1-9][0-9]{0,5}", value):
+                raise BadValue(whole, f"copies may be from 1 to {MOST_COPIES}, the home included")
+            mount.volume_copies = int(value)
+        case "every" | "pause" | "lease":
+            getattr(mount, DURATIONS[key]).CopyFrom(duration_message(parse_duration(value)))
         case "image-subpath":
             mount.image_subpath = value
         case "tmpfs-size":

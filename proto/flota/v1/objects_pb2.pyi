@@ -159,6 +159,7 @@ class NodeDescription(_message.Message):
     SILENT_PORTS_FIELD_NUMBER: _builtins.int
     DOOR_FAULTS_FIELD_NUMBER: _builtins.int
     NETWORK_DEVICES_FIELD_NUMBER: _builtins.int
+    COPIES_VOLUMES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -168,6 +169,8 @@ class NodeDescription(_message.Message):
     """It is about to be switched off or booted anew: until it says no longer so, it is treated as a drained node."""
     door_trouble: _builtins.str
     """Why its front door answers no requests, or would answer none if a service had a route; empty = it does."""
+    copies_volumes: _builtins.bool
+    """Its worker sends and keeps copies of volumes, and obeys leases."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -225,10 +228,11 @@ class NodeDescription(_message.Message):
         silent_ports: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         door_faults: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         network_devices: _abc.Iterable[_builtins.str] | None = ...,
+        copies_volumes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -972,6 +976,7 @@ class Task(_message.Message):
     FORMER_NODE_ID_FIELD_NUMBER: _builtins.int
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
+    HOLDS_LEASE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -1000,6 +1005,8 @@ class Task(_message.Message):
     """It ran for the monitor time of the update that made it."""
     former_node_id: _builtins.str
     """The node of the task whose place it takes: pressure does not keep it from there."""
+    holds_lease: _builtins.bool
+    """Its node was granted a lease for it. Until the task has ended, no other node gets one for its volumes."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1094,10 +1101,11 @@ class Task(_message.Message):
         former_node_id: _builtins.str = ...,
         set_aside: Global___SetAside | None = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
+        holds_lease: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "former_node_id", b"former_node_id", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "former_node_id", b"former_node_id", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1636,6 +1644,43 @@ class VolumeMove(_message.Message):
 Global___VolumeMove: _TypeAlias = VolumeMove  # noqa: Y015
 
 @_typing.final
+class VolumeCopy(_message.Message):
+    """VolumeCopy is one crash-consistent state of a volume on a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    TAKEN_AT_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    hostname: _builtins.str
+    epoch: _builtins.int
+    """Of the home that it came from, and of the round. Of two states, that with the higher pair is the newer."""
+    serial: _builtins.int
+    @_builtins.property
+    def taken_at(self) -> _timestamp_pb2.Timestamp:
+        """It has everything that was written before this moment, by the leader's clock."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        hostname: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        serial: _builtins.int = ...,
+        taken_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["taken_at", b"taken_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "node_id", b"node_id", "serial", b"serial", "taken_at", b"taken_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
+
+@_typing.final
 class VolumeHome(_message.Message):
     """VolumeHome says which node has the data of a local volume with one writer (docs/volumes.md)."""
 
@@ -1649,6 +1694,10 @@ class VolumeHome(_message.Message):
     EPOCH_FIELD_NUMBER: _builtins.int
     WRITERS_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    COPY_TROUBLE_FIELD_NUMBER: _builtins.int
+    FORMER_HOMES_FIELD_NUMBER: _builtins.int
+    PROMOTED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     name: _builtins.str
     """The volume's. Services that wrote to one name on different nodes before there were homes have a home each."""
@@ -1657,6 +1706,8 @@ class VolumeHome(_message.Message):
     """Of that node, for when it has been removed."""
     epoch: _builtins.int
     """Begins with 1, and rises with every change of node_id. Of two directories, that of the higher epoch is the newer."""
+    copy_trouble: _builtins.str
+    """Why there are too few copies, or too old ones; empty while they are as the writer's mount asks."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1666,6 +1717,18 @@ class VolumeHome(_message.Message):
     @_builtins.property
     def move(self) -> Global___VolumeMove:
         """The move in progress, or the last one."""
+
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """The whole states that other nodes have, newest first."""
+
+    @_builtins.property
+    def former_homes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeCopy]:
+        """Homes that a promotion has replaced, and whose directories are yet to be set aside. No serial, no time."""
+
+    @_builtins.property
+    def promoted(self) -> Global___VolumeCopy:
+        """The copy that was promoted last."""
 
     def __init__(
         self,
@@ -1678,10 +1741,14 @@ class VolumeHome(_message.Message):
         epoch: _builtins.int = ...,
         writers: _abc.Iterable[_builtins.str] | None = ...,
         move: Global___VolumeMove | None = ...,
+        copies: _abc.Iterable[Global___VolumeCopy] | None = ...,
+        copy_trouble: _builtins.str = ...,
+        former_homes: _abc.Iterable[Global___VolumeCopy] | None = ...,
+        promoted: Global___VolumeCopy | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "move", b"move"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "move", b"move", "promoted", b"promoted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -214,6 +214,8 @@ class _OnLossEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnLoss.ValueTy
     ON_LOSS_WAIT: _OnLoss.ValueType  # 1
     ON_LOSS_EMPTY: _OnLoss.ValueType  # 2
     """It starts on another node, without its data: Swarm's rule."""
+    ON_LOSS_COPY: _OnLoss.ValueType  # 3
+    """Only of a mount. It goes on from the newest copy, when its lease has run out."""
 
 class OnLoss(_OnLoss, metaclass=_OnLossEnumTypeWrapper):
     """OnLoss says what the only writer of a volume does when it cannot run where its data is."""
@@ -222,6 +224,8 @@ ON_LOSS_UNSPECIFIED: OnLoss.ValueType  # 0
 ON_LOSS_WAIT: OnLoss.ValueType  # 1
 ON_LOSS_EMPTY: OnLoss.ValueType  # 2
 """It starts on another node, without its data: Swarm's rule."""
+ON_LOSS_COPY: OnLoss.ValueType  # 3
+"""Only of a mount. It goes on from the newest copy, when its lease has run out."""
 Global___OnLoss: _TypeAlias = OnLoss  # noqa: Y015
 
 class _ConfigChange:
@@ -966,6 +970,10 @@ class Mount(_message.Message):
     TMPFS_OPTIONS_FIELD_NUMBER: _builtins.int
     IMAGE_SUBPATH_FIELD_NUMBER: _builtins.int
     VOLUME_ON_LOSS_FIELD_NUMBER: _builtins.int
+    VOLUME_COPIES_FIELD_NUMBER: _builtins.int
+    VOLUME_COPY_EVERY_FIELD_NUMBER: _builtins.int
+    VOLUME_COPY_PAUSE_FIELD_NUMBER: _builtins.int
+    VOLUME_LEASE_FIELD_NUMBER: _builtins.int
     type: Global___Mount.Type.ValueType
     source: _builtins.str
     """A path of the node (bind), a volume's name (volume; empty = anonymous), nothing (tmpfs), an image's name (image)."""
@@ -991,6 +999,8 @@ class Mount(_message.Message):
     """Only this part of the image."""
     volume_on_loss: Global___OnLoss.ValueType
     """Only a named volume. Unspecified = wait with volume_node_affinity, else as the swarm says."""
+    volume_copies: _builtins.int
+    """How many nodes have the volume, its home included; 0 = 1."""
     @_builtins.property
     def volume_labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1000,6 +1010,18 @@ class Mount(_message.Message):
         """Of containers without a service only. What tmpfs(5) and mount(8) have beyond that: exec, uid=1000. Without any it is
         mounted noexec, nosuid and nodev.
         """
+
+    @_builtins.property
+    def volume_copy_every(self) -> _duration_pb2.Duration:
+        """From one round of copying to the next; unset = 30 s."""
+
+    @_builtins.property
+    def volume_copy_pause(self) -> _duration_pb2.Duration:
+        """The longest freeze of the writer in a round; unset = 1 s."""
+
+    @_builtins.property
+    def volume_lease(self) -> _duration_pb2.Duration:
+        """The task is killed when its node could not renew its lease for so long. Unset = 20 s with ON_LOSS_COPY, else none."""
 
     def __init__(
         self,
@@ -1022,10 +1044,14 @@ class Mount(_message.Message):
         tmpfs_options: _abc.Iterable[_builtins.str] | None = ...,
         image_subpath: _builtins.str = ...,
         volume_on_loss: Global___OnLoss.ValueType = ...,
+        volume_copies: _builtins.int = ...,
+        volume_copy_every: _duration_pb2.Duration | None = ...,
+        volume_copy_pause: _duration_pb2.Duration | None = ...,
+        volume_lease: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["volume_driver", b"volume_driver"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["volume_copy_every", b"volume_copy_every", "volume_copy_pause", b"volume_copy_pause", "volume_driver", b"volume_driver", "volume_lease", b"volume_lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_create_source", b"bind_create_source", "bind_nonrecursive", b"bind_nonrecursive", "bind_propagation", b"bind_propagation", "bind_writable_below", b"bind_writable_below", "image_subpath", b"image_subpath", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_options", b"tmpfs_options", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_nocopy", b"volume_nocopy", "volume_node_affinity", b"volume_node_affinity", "volume_on_loss", b"volume_on_loss", "volume_subpath", b"volume_subpath"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bind_create_source", b"bind_create_source", "bind_nonrecursive", b"bind_nonrecursive", "bind_propagation", b"bind_propagation", "bind_writable_below", b"bind_writable_below", "image_subpath", b"image_subpath", "read_only", b"read_only", "source", b"source", "target", b"target", "tmpfs_mode", b"tmpfs_mode", "tmpfs_options", b"tmpfs_options", "tmpfs_size_bytes", b"tmpfs_size_bytes", "type", b"type", "volume_copies", b"volume_copies", "volume_copy_every", b"volume_copy_every", "volume_copy_pause", b"volume_copy_pause", "volume_driver", b"volume_driver", "volume_labels", b"volume_labels", "volume_lease", b"volume_lease", "volume_nocopy", b"volume_nocopy", "volume_node_affinity", b"volume_node_affinity", "volume_on_loss", b"volume_on_loss", "volume_subpath", b"volume_subpath"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -206,6 +206,8 @@ class ReceiveVolumeRequest(_message.Message):
     WHOLE_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     CREATED_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    RECORDED_SERIAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The volume's; the data goes into its copy, NAME.copy."""
     home_id: _builtins.str
@@ -216,6 +218,12 @@ class ReceiveVolumeRequest(_message.Message):
     whole: _builtins.bool
     """Stage each pass in a journal, so that a copy that has a whole state always has one."""
     created: _builtins.str
+    held: _builtins.bool
+    """With whole: apply a staged pass only when the managers have recorded it, as the next pass or call shows. So
+    volumes that are copied together can always be adopted as of one round.
+    """
+    recorded_serial: _builtins.int
+    """Of the copy that the managers have recorded. A held pass of another serial is dropped."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The volume's."""
@@ -230,10 +238,12 @@ class ReceiveVolumeRequest(_message.Message):
         whole: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         created: _builtins.str = ...,
+        held: _builtins.bool = ...,
+        recorded_serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "epoch", b"epoch", "home_id", b"home_id", "labels", b"labels", "name", b"name", "sender_node_id", b"sender_node_id", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "epoch", b"epoch", "held", b"held", "home_id", b"home_id", "labels", b"labels", "name", b"name", "recorded_serial", b"recorded_serial", "sender_node_id", b"sender_node_id", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

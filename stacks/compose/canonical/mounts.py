@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from flota.specs.errors import BadValue
+from flota.specs.rules.volume_copies import MOST_COPIES
 from flota.specs.syntax.mounts import (
     AFFINITY,
+    DURATIONS,
     ON_LOSS,
     absolute,
     check_mount,
@@ -14,10 +16,13 @@ from flota.specs.syntax.mounts import (
     parse_short_volume,
     set_recursive,
 )
+from flota.specs.syntax.units import duration_message, parse_duration
 from flota.specs.words import word, words
 from flota.stacks.compose.canonical.entries import file_mode
 from flota.stacks.compose.canonical.leaves import (
     Reader,
+    count,
+    duration,
     fields,
     flag,
     keeps_variables,
@@ -33,7 +38,11 @@ from flota.v1.types_pb2 import Mount, OnLoss
 
 _BIND: Reader = fields({"propagation": same, "create_host_path": flag, "recursive": same, "selinux": same})
 _IMAGE: Reader = fields({"subpath": text})
-_VOLUME: Reader = fields({"labels": pairs(), "nocopy": flag, "subpath": text, AFFINITY: same, ON_LOSS: text})
+_EXTENSION = "x-flota"
+_COPIES: Reader = fields({"copies": count(1, MOST_COPIES), "on_loss": text} | dict.fromkeys(DURATIONS, duration))
+_VOLUME: Reader = fields(
+    {"labels": pairs(), "nocopy": flag, "subpath": text, AFFINITY: same, ON_LOSS: text, _EXTENSION: _COPIES}
+)
 
 
 def mounts(folder: str) -> Reader:
@@ -97,16 +106,42 @@ def _long_mount(entry: Map, folder: str, spot: Spot) -> Map:
     if kind == "bind" and source and not source.startswith("{{"):
         entry["source"] = absolute(source, folder)
     reader = {"bind": _BIND, "volume": _VOLUME, "tmpfs": _TMPFS, "image": _IMAGE}[kind]
+    if _EXTENSION in entry:
+        _move_extension(entry, spot)
     if kind in entry:
         entry[kind] = reader(entry[kind], spot.of(entry, kind))
     affinity = entry.get("volume", {}).get(AFFINITY, "node")
     if affinity != "node":
         spot.of(entry, "volume").of(entry["volume"], AFFINITY).fail(f"the affinity {affinity!r} is not node")
-    if (rule := entry.get("volume", {}).get(ON_LOSS, "wait")) not in words(OnLoss):
-        spot.of(entry, "volume").of(entry["volume"], ON_LOSS).fail(f"on-loss {rule!r} is neither wait nor empty")
+    if "volume" in entry:
+        _read_on_loss(entry["volume"], spot.of(entry, "volume"))
     if "read_only" in entry:
         entry["read_only"] = flag(entry["read_only"], spot.of(entry, "read_only"))
     return entry
+
+
+def _move_extension(entry: Map, spot: Spot) -> None:
+    """x-flota of the mount itself means the same as under its volume:."""
+    here = spot.of(entry, _EXTENSION)
+    if entry["type"] != "volume":
+        here.fail(f"copies and leases are for volumes, not for a mount of type {entry['type']}")
+    if "volume" not in entry:
+        entry.put("volume", Map(here.place))
+    if _EXTENSION in entry["volume"]:
+        here.fail("it stands under volume: too; keep one of the two")
+    entry["volume"].put(_EXTENSION, _COPIES(entry[_EXTENSION], here))
+    entry.drop(_EXTENSION)
+
+
+def _read_on_loss(volume: Map, spot: Spot) -> None:
+    """on_loss under x-flota becomes x-on-loss."""
+    if (rule := volume.get(_EXTENSION, {}).get("on_loss")) is not None:
+        if volume.get(ON_LOSS, rule) != rule:
+            spot.of(volume, ON_LOSS).fail(f"it contradicts on_loss: {rule} under {_EXTENSION}")
+        volume[_EXTENSION].drop("on_loss")
+        volume.put(ON_LOSS, rule)
+    if (rule := volume.get(ON_LOSS, "wait")) not in words(OnLoss):
+        spot.of(volume, ON_LOSS).fail(f"on-loss {rule!r} is not one of {', '.join(words(OnLoss))}")
 
 
 def mount_of(entry: Map) -> Mount:
@@ -126,6 +161,11 @@ def mount_of(entry: Map) -> Mount:
     mount.volume_node_affinity = AFFINITY in volume
     if ON_LOSS in volume:
         mount.volume_on_loss = words(OnLoss)[volume[ON_LOSS]]
+    for key, value in volume.get(_EXTENSION, {}).items():
+        if key == "copies":
+            mount.volume_copies = value
+        elif key in DURATIONS:
+            getattr(mount, DURATIONS[key]).CopyFrom(duration_message(parse_duration(value)))
     mount.volume_labels.update(volume.get("labels", {}))
     mount.image_subpath = entry.get("image", {}).get("subpath", "")
     mount.tmpfs_size_bytes = int(tmpfs.get("size", 0))

@@ -113,6 +113,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of manager {{ $labels.instance }} refuses writes"
+      - alert: VolumeCopyBehind
+        expr: max by (volume) (flota_volume_copies_behind) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The copies of volume {{ $labels.volume }} are behind: the loss of its node would cost more writes"
+          description: "flota volume inspect {{ $labels.volume }} says why."
       - alert: NodesNotFound
         expr: increase(prometheus_sd_refresh_failures_total{mechanism="dockerswarm"}[10m]) > 5
         labels: {severity: warning}

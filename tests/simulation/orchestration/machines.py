@@ -124,6 +124,8 @@ class Kernel(Node):
 class Machine:
     """A node. `sends` and `receives` are the two directions of its link to the managers."""
 
+    kernel_kind = Kernel
+
     def __init__(self, world: Weather, node_id: str) -> None:
         self.world, self.id = world, node_id
         self.sends = self.receives = True
@@ -132,7 +134,7 @@ class Machine:
         self.pull = (0.01, 0.3)
         # Seconds that a report takes.
         self.report_delay = 0.0
-        self.kernel = Kernel(self)
+        self.kernel = self.kernel_kind(self)
         # The tasks that its balancers lead to.
         self.balanced: set[str] = set()
         self.connected = False
@@ -196,7 +198,7 @@ class Machine:
             if program.machine is self and known is not None and known.status.state <= TaskState.TASK_STATE_RUNNING:
                 # Nobody can know how it ended.
                 program.succeeded = False
-        self.kernel = Kernel(self)
+        self.kernel = self.kernel_kind(self)
         for id in lost:
             # Its log is left.
             self.kernel.take(id)

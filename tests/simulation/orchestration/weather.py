@@ -31,13 +31,15 @@ JOB_SECONDS = 8.0
 class Weather(World):
     """`machines` take the place of the agents."""
 
+    machine_kind, promises_kind = Machine, Promises
+
     def __post_init__(self) -> None:
         super().__post_init__()
         self.machines: list[Machine] = []
         self.term: Term | None = None
         # The heartbeats that waited for a stalled leader were late: until then it gives all nodes more time.
         self.patient_until = 0.0
-        self.promises = Promises(self)
+        self.promises = self.promises_kind(self)
         self.ledger = Ledger(self.store, Random(self.seed + 1), self.promises.check)
 
     @asynccontextmanager
@@ -60,11 +62,11 @@ class Weather(World):
         node = Node(id=new_id(self.rng))
         node.spec.annotations.labels.update(labels or {})
         node.status.state, node.status.address = NodeState.NODE_STATE_UNKNOWN, f"192.0.2.{number}"
-        node.description.hostname = f"node{number}"
+        node.description.hostname, node.description.copies_volumes = f"node{number}", True
         node.description.platform.os, node.description.platform.architecture = "linux", "x86_64"
         node.description.resources.nano_cpus, node.description.resources.memory_bytes = cpus * 10**9, memory
         await self.store.update(lambda tx: tx.create(node))
-        self.machines.append(Machine(self, node.id))
+        self.machines.append(self.machine_kind(self, node.id))
         self.machines[-1].start()
         return node.id
 

@@ -147,3 +147,16 @@ tests:
             exp_annotations:
               summary: The last run of report has failed, or was missed
               description: flota service runs report says why.
+  - interval: 1m
+    input_series:
+      - {series: 'flota_volume_copies_behind{instance="m1",volume="fine"}', values: "0x4 1 0x10"}
+      - {series: 'flota_volume_copies_behind{instance="m1",volume="late"}', values: "0x2 1x12"}
+      - {series: 'flota_volume_copies_behind{instance="m2",volume="late"}', values: "0x2 1x12"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: VolumeCopyBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, volume: late}
+            exp_annotations:
+              summary: "The copies of volume late are behind: the loss of its node would cost more writes"
+              description: flota volume inspect late says why.

@@ -1,0 +1,45 @@
+"""`flota volume promote`: go on from a copy after the loss of a volume's home."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+from flota.cli.volume_homes import age_of
+from flota.client import lookup
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota volume promote --dry-run dbdata",
+        "flota volume promote dbdata",
+        "flota volume promote --node w2 dbdata",
+    ],
+)
+@click.option("--node", default="", metavar="NODE", help="Take this node's copy instead of the newest.")
+@click.option("--dry-run", is_flag=True, help="Only name the copy and its age.")
+@click.argument("name", metavar="VOLUME", shell_complete=completion.volumes)
+@talks
+async def promote(session: Session, name: str, node: str, dry_run: bool) -> None:
+    """Make a copy the volume, because its home is lost; its task then starts there.
+
+    What was written after the copy was taken is missing. If the former home returns, its directory is set aside as
+    VOLUME.diverged-EPOCH.
+    """
+    from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
+
+    node_id = (await lookup.node(session, node)).id if node else ""
+    done = await session.volume_copies.PromoteVolume(PromoteVolumeRequest(name=name, node_id=node_id, dry_run=dry_run))
+    taken = done.copy.taken_at.ToDatetime().strftime("%Y-%m-%d %H:%M:%S UTC")
+    click.echo(
+        f"{', '.join(done.names)} {'would go' if dry_run else 'goes'} on from the copy on {done.copy.hostname}, "
+        f"which is {age_of(done.copy, done.now)} old: it has all that was written before {taken}"
+    )
+    if done.writer_may_run:
+        click.echo(
+            f"flota: warning: the task on {done.former_hostname} has no lease, and may run until that node returns",
+            err=True,
+        )

@@ -1,0 +1,79 @@
+"""Homes and copies of volumes, as `volume ls` and `volume inspect` show them."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from google.protobuf.timestamp_pb2 import Timestamp
+
+    from flota.cli.session import Session
+    from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
+    from flota.v1.volume_copies_pb2 import ListHomesResponse
+
+
+class Homes:
+    """What the leader has said."""
+
+    def __init__(self, listed: ListHomesResponse) -> None:
+        self._now = listed.now
+        self._by_name: dict[str, list[VolumeHome]] = {}
+        for home in listed.homes:
+            self._by_name.setdefault(home.name, []).append(home)
+
+    def _of(self, name: str, node: str) -> VolumeHome | None:
+        homes = self._by_name.get(name, [])
+        return next((home for home in homes if home.hostname == node), homes[0] if homes else None)
+
+    def columns(self, name: str, node: str) -> dict[str, str]:
+        """Home and Copies of the volume with that name on that node."""
+        if (home := self._of(name, node)) is None:
+            return {"Home": "", "Copies": ""}
+        copies = ", ".join(f"{copy.hostname} {age_of(copy, self._now)}" for copy in home.copies)
+        return {"Home": home.hostname, "Copies": f"{copies or 'none'} (behind)" if home.copy_trouble else copies}
+
+    def shape(self, name: str, node: str) -> dict[str, Any]:
+        """Further keys for `volume inspect`."""
+        if (home := self._of(name, node)) is None:
+            return {}
+        shape: dict[str, Any] = {"Home": {"Node": home.hostname, "NodeID": home.node_id, "Epoch": home.epoch}}
+        if home.HasField("promoted"):
+            shape["Home"]["PromotedFrom"] = self._copy(home.promoted)
+        if home.copies or home.copy_trouble:
+            shape["Copies"] = [self._copy(copy) for copy in home.copies]
+        return shape | ({"CopiesBehind": home.copy_trouble} if home.copy_trouble else {})
+
+    def _copy(self, copy: VolumeCopy) -> dict[str, Any]:
+        from flota.specs.docker_api.values import iso_time
+
+        return {
+            "Node": copy.hostname,
+            "NodeID": copy.node_id,
+            "Epoch": copy.epoch,
+            "Serial": copy.serial,
+            "TakenAt": iso_time(copy.taken_at),
+            "Age": age_of(copy, self._now),
+        }
+
+
+async def homes(session: Session, *names: str, limit: float | None = None) -> Homes:
+    """None are known on a worker, without a leader within `limit` seconds, and to managers of an earlier release."""
+    import grpc
+
+    from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse
+
+    try:
+        return Homes(await session.volume_copies.ListHomes(ListHomesRequest(names=names), timeout=limit))
+    except grpc.aio.AioRpcError as error:
+        codes = grpc.StatusCode
+        if limit is None and error.code() not in (codes.FAILED_PRECONDITION, codes.UNIMPLEMENTED):
+            raise
+        return Homes(ListHomesResponse())
+
+
+def age_of(copy: VolumeCopy, now: Timestamp) -> str:
+    """Rounded up to seconds: 12s, 1m30s."""
+    from flota.specs.syntax.units import NANO, format_duration
+
+    return format_duration(math.ceil(max(now.ToNanoseconds() - copy.taken_at.ToNanoseconds(), 0) / NANO) * NANO)

@@ -1,0 +1,5 @@
+"""Copies of volumes on other nodes (docs/volume-copies.md).
+
+plan.py and promotion.py decide, rounds.py keeps one group of volumes copied, loop.py runs it all on the leader,
+nodes.py calls the nodes, and service.py answers users.
+"""

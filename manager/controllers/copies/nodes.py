@@ -1,0 +1,166 @@
+"""What the leader asks of nodes for copies: a protocol, and the calls that fulfil it."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing, suppress
+from typing import Protocol
+
+from flota.base.background import cancel
+from flota.manager.nodecalls import NodeCalls
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
+from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
+from flota.v1.volume_transfers_pb2 import (
+    AdoptCopyRequest,
+    AdoptCopyResponse,
+    MeasureVolumesRequest,
+    MeasureVolumesResponse,
+    ReceiveVolumeMessage,
+    ReceiveVolumeRequest,
+)
+
+_TRANSFERS, _ROUNDS = "/flota.v1.VolumeTransfers/", "/flota.v1.VolumeRounds/"
+# Seconds for a call that only renames directories, or applies one round.
+_PATIENCE = 300.0
+
+
+class Link(Protocol):
+    """The connections from a home to the nodes with its copies."""
+
+    async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundOutcome:
+        """Take one state of the volumes, and send it. Raises FlotaError."""
+        ...
+
+
+class CopyNodes(Protocol):
+    """All methods raise FlotaError."""
+
+    async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
+        """It lasts until `stack` is closed. A node that refuses is among the faults of each round."""
+        ...
+
+    async def adopt(self, home: VolumeHome, copy: VolumeCopy) -> None:
+        """Have the copy's node make it the volume of the next epoch."""
+        ...
+
+    async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
+        """Have a former home rename its directory."""
+        ...
+
+
+def recorded_serial(home: VolumeHome, node_id: str) -> int:
+    """Of the node's copy; 0 if the store knows of none."""
+    return next((copy.serial for copy in home.copies if copy.node_id == node_id), 0)
+
+
+def round_request(homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundRequest:
+    """Without its targets."""
+    request = RoundRequest(serial=serial, pause_seconds=pause)
+    for home in homes:
+        newest = max(((copy.epoch, copy.serial) for copy in home.copies), default=(0, 0))
+        request.volumes.add(name=home.name, epoch=home.epoch, copied_epoch=newest[0], copied_serial=newest[1])
+    return request
+
+
+class CalledNodes:
+    """CopyNodes through NodeCalls."""
+
+    def __init__(self, calls: NodeCalls) -> None:
+        self._calls = calls
+
+    async def link(self, homes: Sequence[VolumeHome], node_ids: Sequence[str], stack: AsyncExitStack) -> Link:
+        """See CopyNodes."""
+        link = _CalledLink(self._calls, homes[0].node_id, stack)
+        asked = MeasureVolumesRequest(names=[home.name for home in homes])
+        source = await self._calls.ask(homes[0].node_id, f"{_TRANSFERS}MeasureVolumes", asked, MeasureVolumesResponse)
+        for home in homes:
+            if obstacle := source.volumes[home.name].obstacle:
+                raise FailedPrecondition(obstacle)
+        for node_id in node_ids:
+            try:
+                there = await self._calls.ask(node_id, f"{_TRANSFERS}MeasureVolumes", asked, MeasureVolumesResponse)
+                _check_room(source, there)
+                target = RoundRequest.Target(node_id=node_id)
+                for home in homes:
+                    first = await self._receive(home, source.volumes[home.name], node_id, len(homes) > 1, stack)
+                    target.peers.append(first.peer)
+                link.targets.append(target)
+            except FlotaError as error:
+                link.refusals[node_id] = str(error)
+        return link
+
+    async def _receive(
+        self, home: VolumeHome, use: MeasureVolumesResponse.Use, node_id: str, held: bool, stack: AsyncExitStack
+    ) -> ReceiveVolumeMessage:
+        request = ReceiveVolumeRequest(
+            name=home.name, home_id=home.id, epoch=home.epoch, sender_node_id=home.node_id, whole=True,
+            labels=use.labels, created=use.created, held=held, recorded_serial=recorded_serial(home, node_id),
+        )  # fmt: skip
+        answers = self._calls.call(node_id, f"{_TRANSFERS}ReceiveVolume", _only(request.SerializeToString()))
+        await stack.enter_async_context(aclosing(answers))
+        first = ReceiveVolumeMessage.FromString(await _next(answers))
+        reading = asyncio.create_task(_discard(answers))
+        stack.push_async_callback(cancel, reading)
+        return first
+
+    async def adopt(self, home: VolumeHome, copy: VolumeCopy) -> None:
+        """See CopyNodes."""
+        request = AdoptCopyRequest(
+            name=home.name, home_id=home.id, epoch=copy.epoch, serial=copy.serial, new_epoch=home.epoch + 1
+        )
+        try:
+            async with asyncio.timeout(_PATIENCE):
+                await self._calls.ask(copy.node_id, f"{_TRANSFERS}AdoptCopy", request, AdoptCopyResponse)
+        except TimeoutError:
+            raise Unavailable(f"{copy.hostname} has not made its copy the volume within {_PATIENCE:g} s") from None
+
+    async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
+        """See CopyNodes."""
+        request = SetAsideRequest(name=home.name, epoch=former.epoch)
+        await self._calls.ask(former.node_id, f"{_ROUNDS}SetAside", request, SetAsideResponse)
+
+
+def _check_room(source: MeasureVolumesResponse, there: MeasureVolumesResponse) -> None:
+    needed = sum(use.bytes for use in source.volumes.values()) - sum(use.bytes for use in there.copies.values())
+    if needed > there.free_bytes:
+        raise FailedPrecondition(f"too little room for the copy: it needs {needed / 1e6:,.0f} MB more")
+
+
+class _CalledLink:
+    def __init__(self, calls: NodeCalls, node_id: str, stack: AsyncExitStack) -> None:
+        self.targets: list[RoundRequest.Target] = []
+        self.refusals: dict[str, str] = {}
+        self._requests: asyncio.Queue[bytes] = asyncio.Queue()
+        self._answers = calls.call(node_id, f"{_ROUNDS}CopyVolumes", self._queued())
+        stack.push_async_callback(self._answers.aclose)
+
+    async def _queued(self) -> AsyncIterator[bytes]:
+        while True:
+            yield await self._requests.get()
+
+    async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundOutcome:
+        outcome = RoundOutcome()
+        if self.targets:
+            request = round_request(homes, serial, pause)
+            request.targets.extend(self.targets)
+            self._requests.put_nowait(request.SerializeToString())
+            outcome = RoundOutcome.FromString(await _next(self._answers))
+        outcome.faults.update(self.refusals)
+        return outcome
+
+
+async def _only(request: bytes) -> AsyncIterator[bytes]:
+    yield request
+
+
+async def _next(answers: AsyncGenerator[bytes, None]) -> bytes:
+    if (answer := await anext(answers, None)) is None:
+        raise Unavailable("the node ended the call without an answer")
+    return answer
+
+
+async def _discard(answers: AsyncGenerator[bytes, None]) -> None:
+    """A receiver's failure shows in the next round."""
+    with suppress(FlotaError):
+        async for _ in answers:
+            pass

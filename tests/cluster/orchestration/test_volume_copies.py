@@ -1,0 +1,83 @@
+"""Copies, leases and promotions with real daemons and containers (docs/volume-copies.md)."""
+
+import json
+import tempfile
+from itertools import groupby
+from pathlib import Path
+
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+from tests.storm.faults import suspended
+
+# Each number goes into the log first, and then into the data.
+COUNTER = """
+n=$(tail -n 1 /log/numbers 2>/dev/null); echo "found ${n:-0} $(tail -n 1 /data/numbers 2>/dev/null)" >>/share/starts
+while :; do n=$((n + 1)); echo $n >>/log/numbers; echo $n >>/data/numbers; echo $NODE >>/share/counter; sleep 0.05; done
+"""
+WRITER = "while :; do echo $NODE >>/data/writer; sleep 0.05; done"
+
+
+def test_a_stalled_node_loses_its_writers_and_they_go_on_from_their_copies(make_lab) -> None:
+    # The lab's nodes see /var/tmp.
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Swarm(make_lab(1, 1)) as swarm:
+        lab, m1, share = swarm.lab, swarm.lab.nodes["m1"], Path(folder)
+        volumes = lab.nodes["w1"].disk / "flota/volumes"
+
+        def create(name: str, script: str, *mounts: str) -> None:
+            flags = ["--detach", "--name", name, "--env", "NODE={{.Node.Hostname}}", "--restart-delay", "0s"]
+            m1.flota("service", "create", *flags, *(f"--mount={one}" for one in mounts), "busybox", "sh", "-c", script)
+
+        def inspected(name: str) -> dict:
+            return json.loads(m1.flota("volume", "inspect", "--node", "m1", name))[0]
+
+        def listed() -> dict[str, str]:
+            lines = m1.flota("volume", "ls", "--format", "{{.Name}}={{.Home}} {{.Copies}}").splitlines()
+            return dict(line.split("=") for line in lines)
+
+        def turns(file: str) -> list[str]:
+            return [node for node, _ in groupby((share / file).read_text().split())]
+
+        m1.flota("node", "update", "--availability", "pause", "m1")
+        copied = "copies=2,every=1s,pause=10s"
+        both = [f"source={name},target=/{name},{copied},on-loss=copy,lease=5s" for name in ("data", "log")]
+        create("counter", COUNTER, *both, f"type=bind,source={share},target=/share")
+        options = f"volume-opt=type=none,volume-opt=o=bind,volume-opt=device={share}"
+        create("shared", WRITER, f"source=shared,target=/data,lease=5s,{options}")
+        create("manual", WRITER, f"source=manual,target=/data,{copied}")
+        wait_until(lambda: all(swarm.running(name) for name in ("counter", "shared", "manual")), "all run", 60)
+        m1.flota("node", "update", "--availability", "active", "m1")
+        m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s")
+        wait_until(lambda: all(listed()[name].startswith("w1 m1 ") for name in ("data", "manual")), "copies", 60)
+        refused = m1.exec(["flota", "volume", "promote", "manual"], check=False)
+        assert "the home w1 of volume manual is not lost" in refused.stderr
+        written = int((volumes / "log/_data/numbers").read_text().split()[-1])
+        marked = json.loads((volumes / "log/volume.json").read_text())["serial"]
+
+        def has_later_round() -> bool:
+            now = json.loads((volumes / "log/volume.json").read_text())["serial"]
+            rounds.add(now)
+            return len(rounds) > 3
+
+        rounds = {marked}
+        wait_until(has_later_round, "a round that began after that is recorded", 60)
+
+        with suspended(swarm, "w1"):
+            wait_until(lambda: swarm.running("counter")["m1"] and swarm.running("shared")["m1"], "successors", 60)
+            assert "would go on from the copy on m1, which is" in m1.flota("volume", "promote", "--dry-run", "manual")
+            assert not swarm.running("manual")["m1"]
+            done = m1.exec(["flota", "volume", "promote", "manual"])
+            assert "manual goes on from the copy on m1" in done.stdout
+            assert "the task on w1 has no lease" in done.stderr
+            wait_until(lambda: swarm.running("manual")["m1"], "it goes on", 60)
+            assert turns("counter") == turns("writer") == ["w1", "m1"]
+        _, in_log, in_data = (share / "starts").read_text().splitlines()[-1].split()
+        assert int(in_log) >= written
+        assert int(in_log) - int(in_data) in (0, 1)
+        assert inspected("data")["Home"]["Epoch"] == 2
+
+        wait_until(lambda: {"data.diverged-1", "log.diverged-1", "manual.diverged-1"} <= set(listed()), "set aside", 60)
+        assert int((volumes / "log.diverged-1/_data/numbers").read_text().split()[-1]) > int(in_log)
+        wait_until(lambda: listed()["data"].startswith("m1 w1 "), "the former home has a copy", 60)
+        events = m1.flota("events", "--since", "10m", "--until", "0s", "--filter", "type=volume")
+        assert "volume promote" in events
+        assert "volume set-aside" in events

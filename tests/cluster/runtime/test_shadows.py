@@ -1,0 +1,122 @@
+"""States of volumes that real containers write to, and the keepers of those containers (docs/volume-copies.md)."""
+
+import asyncio
+import mmap
+import os
+import signal
+import subprocess
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from flota.v1.types_pb2 import Mount
+from flota.worker.copies.mirror import Mirror
+from flota.worker.copies.shadows import NoState, Shadows
+from flota.worker.runtime import keeper_program
+from flota.worker.transfer import differ
+from tests.cluster.runtime.world import eventually
+from tests.unit.transfer.trees import account
+
+# At any moment `a` has as many lines as `z`, or one more.
+COUNTER = "while :; do echo >>/data/a; echo >>/data/z; done"
+
+
+async def writer(world, runtime, files=0):
+    container = world.container(COUNTER, mounts=[Mount(type=Mount.TYPE_VOLUME, source="data", target="/data")])
+    await runtime.create(container)
+    data = runtime.volumes.mountpoint("data")
+    for number in range(files):
+        (data / f"m{number}").touch()
+    await runtime.launch(container.id)
+    await eventually((data / "z").exists)
+    return container.id, data
+
+
+async def writes_on(data):
+    size = (data / "z").stat().st_size
+    await eventually(lambda: (data / "z").stat().st_size > size)
+
+
+async def test_a_state_is_of_one_moment_and_a_pause_that_is_too_short_gives_none(world, runtime):
+    id, data = await writer(world, runtime, files=1000)
+    shadows = Shadows(runtime, lambda container, volume: False)
+    async with shadows.kept(["data"]) as shadow:
+        with pytest.raises(NoState, match=r"within 0\.001 s|pause of 0\.001 s"):
+            await shadows.renew(shadow, 0.001)
+        await writes_on(data)
+        for paused in (False, True):
+            before = (data / "z").stat().st_size
+            if paused:
+                await runtime.pause(id)
+            await shadows.renew(shadow, 30)
+            first, last = ((shadow.paths[0] / name).stat().st_size for name in "az")
+            assert last >= before
+            assert first - last in (0, 1)
+            assert runtime._cgroups.is_frozen(id) == paused
+    await shadows.stop()
+
+
+async def test_a_keeper_thaws_and_kills_without_the_worker(world, runtime):
+    id, data = await writer(world, runtime)
+    keepers = runtime.keepers
+    one = await keepers.freezable(id)
+    # As a helper leaves it that dies in a freeze.
+    keeper_program.write_deadline(one.deadline_file, keepers.now() + 0.2)
+    keeper_program.set_frozen(one.group, True)
+    await eventually(lambda: not runtime._cgroups.is_frozen(id))
+    await writes_on(data)
+    keepers.end_freeze(id)
+
+    def processes():
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):
+                if b"keeper_program" in (line := path.read_bytes()) and os.fsencode(world.run) in line:
+                    yield int(path.parent.name)
+
+    [first] = processes()
+    os.kill(first, signal.SIGKILL)
+    await eventually(lambda: not list(processes()))
+    # Its file is closed a moment after its command line has gone.
+    while not list(processes()):
+        await keepers.lease(id, keepers.now() + 600)
+    await runtime.pause(id)
+    until = keepers.now() + 0.2
+    await keepers.lease(id, until)
+    assert (await asyncio.wait_for(runtime.wait(id), 60)).code == 137
+    assert keepers.now() >= until
+    await eventually(lambda: not list(processes()))
+
+
+@pytest.mark.needs("mkfs.xfs")
+@pytest.mark.skipif(not Path("/dev/loop-control").exists(), reason="this machine has no loop devices")
+def test_on_xfs_a_shadow_shares_the_volumes_blocks(tmp_path, monkeypatch):
+    # A file that was written a moment ago would be read again in any case.
+    monkeypatch.setattr(differ, "_MARGIN_NS", 0)
+    image, disk = tmp_path / "image", tmp_path / "disk"
+    disk.mkdir()
+    with image.open("wb") as file:
+        file.truncate(320 << 20)
+    subprocess.run(["mkfs.xfs", "-q", image], check=True)
+    subprocess.run(["mount", "-o", "loop", image, disk], check=True)
+    try:
+        volume, shadow = disk / "volume", disk / "shadow"
+        volume.mkdir()
+        (volume / "table").write_bytes(os.urandom(16 << 20))
+        (volume / "small").write_bytes(b"longer than afterwards")
+        os.link(volume / "small", volume / "twin")
+        mirror = Mirror(volume, shadow)
+        with closing(mirror), (volume / "table").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[:5] = b"first"
+            free = os.statvfs(disk).f_bfree
+            mirror.run(settle=True)
+            mirror.finish()
+            assert (free - os.statvfs(disk).f_bfree) * 4096 < 1 << 20
+            mapped[:5] = b"later"
+            (volume / "small").write_bytes(b"short")
+            assert (shadow / "table").read_bytes()[:5] == b"first"
+            mirror.run(settle=False)
+            mirror.finish()
+            assert account(shadow) == account(volume)
+    finally:
+        subprocess.run(["umount", disk], check=True)
