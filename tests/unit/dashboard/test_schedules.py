@@ -1,6 +1,5 @@
 """Scheduled jobs and notifiers in the dashboard."""
 
-from flota.dashboard.pages import SESSION
 from flota.v1.control_pb2 import CreateServiceRequest
 from flota.v1.notifications_pb2 import CreateNotifierRequest
 from flota.v1.specs_pb2 import ServiceSpec
@@ -9,7 +8,7 @@ from flota.v1.specs_pb2 import ServiceSpec
 async def test_a_scheduled_job_shows_its_runs_and_can_be_run(site):
     spec = ServiceSpec(annotations={"name": "report"}, replicated_job={}, schedule={"cron": "0 3 29 2 *"})
     spec.task.container.image = "app"
-    await site.server.app[SESSION].control.CreateService(CreateServiceRequest(spec=spec))
+    await site.cluster.session.control.CreateService(CreateServiceRequest(spec=spec))
     await site.until(lambda: site.cluster.tables.services)
     assert "Everything runs" in await site.get("/")
     page = await site.get("/services/report")
@@ -21,7 +20,7 @@ async def test_a_scheduled_job_shows_its_runs_and_can_be_run(site):
 
 async def test_notifiers_are_listed_without_their_urls(site):
     assert "flota notify add" in await site.get("/notifications")
-    await site.server.app[SESSION].control.CreateNotifier(
+    await site.cluster.session.control.CreateNotifier(
         CreateNotifierRequest(name="hook", url="json://127.0.0.1:1/t0ken")
     )
     page = await site.get("/notifications")
