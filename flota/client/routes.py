@@ -22,6 +22,12 @@ async def follow_labels(control: ControlAsyncStub, asked: ServiceSpec, stored: S
     return traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
 
 
+def unread_labels(spec: ServiceSpec) -> list[str]:
+    """A warning if the routes of a new service take the place of routers in its labels."""
+    names = ", ".join(sorted({route.router.name for route in traefik.routes_of_labels(spec).routes}))
+    return [f"--route takes the place of the labels for Traefik: router {names} has no effect"] if names else []
+
+
 async def fit_to_managers(control: ControlAsyncStub, spec: ServiceSpec) -> None:
     """A leader of an earlier release accepts newer routes, which then answer 403: simplify them. Raises Refused."""
     if not any(map(earlier_releases.needs_level, spec.routes)):

@@ -39,10 +39,10 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
     flags["env"] = read_environment(flags["env_file"], flags["env"], os.environ)
     spec = spec_of_flags(image, arguments, flags)
     await fill_in(session, spec)
-    if not spec.routes and (spec.annotations.labels or spec.task.container.labels):
-        from flota.client.routes import follow_labels
+    if spec.annotations.labels or spec.task.container.labels:
+        from flota.client.routes import follow_labels, unread_labels
 
-        warnings += await follow_labels(session.control, spec, type(spec)())
+        warnings += unread_labels(spec) if spec.routes else await follow_labels(session.control, spec, type(spec)())
     if spec.routes:
         from flota.client.routes import fit_to_managers
 

@@ -65,3 +65,8 @@ def test_a_stack_names_the_hosts_of_its_new_routes(
     assert deployed("a.example.com") == [f"Warning: {ABSENT.format('a.example.com')}"]
     assert deployed("a.example.com", "b.example.com") == [f"Warning: {ABSENT.format('b.example.com')}"]
     assert deployed("a.example.com", "b.example.com") == []
+
+
+def test_routers_whose_place_a_route_takes_are_named(swarm: Daemon, flota: Flota) -> None:
+    done = flota(*QUIET, "--route", "/api", "--label", "traefik.http.routers.site.rule=Host(`a.test`)", "busybox")
+    assert "router site has no effect" in done.err
