@@ -15,9 +15,18 @@ from urllib.parse import unquote_to_bytes
 
 from flota.door.files import Files, decidable, digest, limited
 from flota.door.model import Target
-from flota.v1.route_order import GUARDS, LIMITS, is_guarded, normal_path, rank, resolution_of, router_order
+from flota.v1.route_order import (
+    GUARDS,
+    LIMITS,
+    is_guarded,
+    normal_path,
+    rank,
+    resolution_of,
+    router_order,
+    tls_of_hosts,
+)
 from flota.v1.route_patterns import literal, translate
-from flota.v1.routes_pb2 import HttpRoute, RouteCondition
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 _PATHS = (RouteCondition.KIND_PATH, RouteCondition.KIND_PATH_PREFIX, RouteCondition.KIND_PATH_REGEX)
 _QUERIES = (RouteCondition.KIND_QUERY, RouteCondition.KIND_QUERY_REGEX)
@@ -54,7 +63,7 @@ class Lookup:
             rules.append("set-var(txn.wild) var(txn.name),regsub(^[^.]*,*)")
         by_path = [route for route in self._own.values() if route.path] + [route for _, route in self._routers]
         rules += self._normalize(by_path) if by_path else []
-        rules += ["set-var(txn.path) path", *self._find("txn.route", ""), *self._find_loosely()]
+        rules += ["set-var(txn.path) path", *self._find("txn.route", ""), *self._host_tls(), *self._find_loosely()]
         if by_path:
             # Normalizing has also changed the query, which may be signed.
             rules.append("set-query %[var(txn.query)] if { var(txn.query) -m found }")
@@ -177,6 +186,18 @@ class Lookup:
             case _:
                 method, value = "reg -i" if loose and kind in _PATHS else "reg", limited(translate(value).text)
         return negation + self._acl(f"{sample} -m {method} -f {self._files.lines([value])}")
+
+    def _host_tls(self) -> Iterator[str]:
+        """See tls_of_hosts. A route that is closed says so itself."""
+        hosts = tls_of_hosts(route for _, route in self._routers)
+        if max(hosts.values(), default=0) <= Resolution.TLS_USUAL:
+            return
+        routers = self._files.lines(name for name, route in self._routers if not resolution_of(route).closed)
+        for host in ("wild", "name"):
+            yield f"set-var(txn.tls) var(txn.{host}),map_str_int({self._files.map(hosts)}) if {{ ssl_fc }}"
+        refusal = f"deny deny_status 403 if {{ var(txn.route) -m str -f {routers} }}"
+        yield f"{refusal} {{ var(txn.tls) -m int {Resolution.TLS_CLOSED} }}"
+        yield f"{refusal} {{ var(txn.tls) -m int {Resolution.TLS_MODERN} }} !{{ ssl_fc_protocol TLSv1.3 }}"
 
     def _find_loosely(self) -> Iterator[str]:
         routes = self._targets.items()

@@ -10,6 +10,7 @@ from flota.manager.access.permissions import may_change, may_use, not_own, shari
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.specs.routing.catalog import can_be_asked
+from flota.specs.routing.middlewares import list_items
 from flota.specs.rules.routes import route_key
 from flota.specs.syntax.traefik import is_enabled, sections, traefik_labels
 from flota.v1.front_door import BY_SERVER_NAME, place_of
@@ -111,24 +112,26 @@ def limit_names(caller: Caller, service: Service, stored: Service | None) -> Non
 def _names(spec: ServiceSpec) -> set[str]:
     """What the service names and does not define itself."""
     labels = traefik_labels(spec)
-    defined = {name for kind in ("http", "tcp") for name in sections(labels, kind, "middlewares") if is_enabled(labels)}
+    kinds = ("http", "tcp") if is_enabled(labels) else ()
+    defined = {(kind, name) for kind in kinds for name in sections(labels, kind, "middlewares")}
     pages = (options.get("errors.service") for options in sections(labels, "http", "middlewares").values())
     return {
-        *(f"middleware {name}" for name in set(_named_middlewares(spec)) - defined),
+        *(f"middleware {name}" for _, name in set(_named_middlewares(spec)) - defined),
         *(f"{word} {name}" for word, name in _guards(spec)),
         *(f"pages {name}" for name in pages if name),
     }
 
 
-def _named_middlewares(spec: ServiceSpec) -> Iterator[str]:
-    """Middlewares of labels that routers and chains name. Those of files are an admin's."""
-    references = [name for route in spec.routes for name in route.router.middlewares]
+def _named_middlewares(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Kinds and names of the middlewares of labels that routers and chains name. Those of files are an admin's."""
+    kinds = ((route, "tcp" if route.protocol in BY_SERVER_NAME else "http") for route in spec.routes)
+    references = [(kind, name) for route, kind in kinds for name in route.router.middlewares]
     for options in sections(traefik_labels(spec), "http", "middlewares").values():
-        references += options.get("chain.middlewares", "").split(",")
-    for reference in references:
-        name, _, provider = reference.strip().partition("@")
+        references += [("http", name) for name in list_items(options.get("chain.middlewares", ""))]
+    for kind, reference in references:
+        name, _, provider = reference.partition("@")
         if name and provider != "file":
-            yield name
+            yield kind, name
 
 
 def _guards(spec: ServiceSpec) -> Iterator[tuple[str, str]]:

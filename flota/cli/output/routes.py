@@ -16,14 +16,14 @@ import grpc.aio
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
 from flota.rpc.auth.site_certificates import Summary, preference, wildcard_of
-from flota.specs.routing.matching import Request, route_for
+from flota.specs.routing.matching import Request, route_for, tls_for
 from flota.specs.syntax.routes import PROTOCOLS
 from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
 from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, place_of, title_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.route_order import GUARDS, LIMITS, normal_path
 from flota.v1.route_patterns import replace_all, translate
-from flota.v1.routes_pb2 import HttpRoute, RouteCondition, RouteStep
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep
 
 _WORDS = {
     "max_body_bytes": "max-body", "max_in_flight": "in-flight", "modern_tls": "TLS 1.3", "rate": "max-requests",
@@ -141,10 +141,15 @@ def explanation(request: Request, found: Listing) -> Iterator[tuple[str, str]]:
             f"{certificate.secret}, valid until {certificate.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC",
         )
     to_https = not route.resolution.http if route.HasField("router") else certificate is not None and not route.plain
+    tls = tls_for(request, route, (one for _, one in routes))
+    if tls == Resolution.TLS_MODERN and route.resolution.tls != tls:
+        yield "Guard", "only TLS 1.3, by the TLS options of its host"
     if why := found.fault(service.service_id, route):
         yield "Answer", f"503, the route is left out: {why}"
     elif route.resolution.closed:
         yield "Answer", f"403, the route is closed: {route.resolution.closed}"
+    elif tls == Resolution.TLS_CLOSED:
+        yield "Answer", f"403, the TLS options of the routers for {request.host} cannot be honoured"
     elif to_https and not request.secure:
         yield "Answer", "a redirect to HTTPS"
     elif route.maintenance:

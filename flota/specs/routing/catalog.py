@@ -218,11 +218,13 @@ class Catalog:
         raise BadValue(name, f"usersFile needs a secret of this name with the label {PURPOSE}={USERS}")
 
     def _may_ask(self, user: Source, name: str, scope: Scope, one: _Reachable) -> bool:
-        return (one.is_offered or scope.reaches("service", name, one.source)) and self._may_use(user, one.source)
+        is_reached = one.is_offered or scope.reaches("service", name.removeprefix("tasks."), one.source)
+        return is_reached and self._may_use(user, one.source)
 
-    def service_called(self, user: Source, name: str, scope: Scope) -> Source | None:
-        """The service that can be asked under this name. Raises BadValue if there are several."""
-        there, stack = [one for one in self._reachable.values() if self._may_ask(user, name, scope, one)], scope.stack
+    def service_called(self, user: Source, host: str, scope: Scope) -> Source | None:
+        """The service that can be asked as NAME or tasks.NAME. Raises BadValue if there are several."""
+        there = [one for one in self._reachable.values() if self._may_ask(user, host, scope, one)]
+        name, stack = host.removeprefix("tasks."), scope.stack
         found = [one for one in there if one.source.stack == stack and name in one.aliases] or [
             one for one in there if one.source.name.lower() == name
         ]

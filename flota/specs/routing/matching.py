@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from urllib.parse import parse_qs
 
 from flota.v1.front_door import BY_SERVER_NAME
-from flota.v1.route_order import normal_path, rank, router_order
+from flota.v1.route_order import normal_path, rank, router_order, tls_of_hosts
 from flota.v1.route_patterns import translate
-from flota.v1.routes_pb2 import HttpRoute, RouteCondition
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition
 
 
 @dataclass(frozen=True)
@@ -42,6 +42,14 @@ def route_for(request: Request, routes: Iterable[HttpRoute]) -> HttpRoute | None
     usable = [one for one in routers if (one.resolution.https if request.secure else one.resolution.http)]
     usable = usable or [one for one in routers if one.resolution.https]
     return max((*own, *sorted(usable, key=router_order)[:1]), key=rank, default=None)
+
+
+def tls_for(request: Request, route: HttpRoute, routes: Iterable[HttpRoute]) -> Resolution.Tls.ValueType:
+    """What the TLS options of the request's host ask on its way to `route`."""
+    if not request.secure or not route.HasField("router") or route.protocol in BY_SERVER_NAME:
+        return Resolution.TLS_USUAL
+    hosts = tls_of_hosts(routes)
+    return hosts.get(request.host) or hosts.get(f"*.{request.host.partition('.')[2]}", Resolution.TLS_USUAL)
 
 
 def has_host(pattern: str, host: str) -> bool:

@@ -42,6 +42,11 @@ _MOST_PREFIXES = 50
 _STATUS = re.compile("[2-5][0-9][0-9]")
 
 
+def list_items(text: str) -> list[str]:
+    """Of a list in a file or in a label."""
+    return [one for one in text.split(SEPARATOR) if one] if text.endswith(SEPARATOR) else split_list(text)
+
+
 class Options:
     """A middleware's options; each is read once, and `left` has the others."""
 
@@ -75,8 +80,7 @@ class Options:
 
     def items(self, key: str, needed: bool = False) -> list[str]:
         """A list. Raises BadValue."""
-        text = self.text(key)
-        found = [one for one in text.split(SEPARATOR) if one] if text.endswith(SEPARATOR) else split_list(text)
+        found = list_items(self.text(key))
         if needed and not found:
             raise BadValue(self.kind, f"{key} is missing")
         return found

@@ -125,7 +125,7 @@ class _Resolver:
         """Fill in where the URL leads: to a service by its name, or by its route. Raises BadValue."""
         url = urlsplit(auth.url)
         host, secure = url.hostname or "", url.scheme == "https"
-        if named := self._catalog.service_called(self._source, host.removeprefix("tasks."), scope):
+        if named := self._catalog.service_called(self._source, host, scope):
             auth.service_id, auth.port = named.id, url.port or (443 if secure else USUAL_PORT)
             auth.protocol = HttpRoute.PROTOCOL_HTTPS if secure else HttpRoute.PROTOCOL_HTTP
             return
@@ -163,12 +163,15 @@ class _Resolver:
     def _router(self) -> None:
         router = self._route.router
         entries = self._entry_points()
-        if router.closed:
-            raise _Closed(router.closed)
         if self._result.https and self._route.protocol != HttpRoute.PROTOCOL_PASSTHROUGH:
+            # Until they have been read.
+            self._result.tls = Resolution.TLS_CLOSED
             inherited = {said["http.tls.options"] for said in entries if said.get("http.tls.options")}
             for reference in [router.tls_options] if router.tls_options else sorted(inherited) or [""]:
                 self._tls_options(reference)
+            self._result.tls = Resolution.TLS_MODERN if self._result.steps else Resolution.TLS_USUAL
+        if router.closed:
+            raise _Closed(router.closed)
         tls_steps = len(self._result.steps)
         if self._result.http and any(key.startswith("http.redirections.") for said in entries for key in said):
             self._result.steps.add(to_https=True)

@@ -1,11 +1,12 @@
 """What managers, nodes and `flota route explain` share about a resolved route: its steps, and its rank. Pure."""
 
 import re
+from collections.abc import Iterable
 from urllib.parse import quote
 
-from flota.v1.front_door import allowed_of, place_of
+from flota.v1.front_door import BY_SERVER_NAME, allowed_of, place_of
 from flota.v1.route_patterns import literal
-from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
+from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteCondition, RouteStep
 
 # Steps that keep visitors out.
 GUARDS = frozenset({"allow", "password", "auth", "hosts", "modern_tls"})
@@ -68,6 +69,20 @@ def is_guarded(route: HttpRoute, kinds: frozenset[str] = GUARDS) -> bool:
     """Whether the route refuses some of its requests."""
     resolution = resolution_of(route)
     return bool(resolution.closed) or any(step.WhichOneof("kind") in kinds for step in resolution.steps)
+
+
+def tls_of_hosts(routes: Iterable[HttpRoute]) -> dict[str, Resolution.Tls.ValueType]:
+    """Host or wildcard → the least that the routers which name it ask of clients.
+
+    Traefik applies that in the handshake, so it also keeps clients from routers that only match the host by a pattern.
+    """
+    found: dict[str, Resolution.Tls.ValueType] = {}
+    for route in routes:
+        if (tls := route.resolution.tls) and route.protocol not in BY_SERVER_NAME:
+            named = (one.value for one in route.router.conditions if one.kind == RouteCondition.KIND_HOST)
+            for host in filter(None, (route.host, *named)):
+                found[host] = min(tls, found.get(host, tls))
+    return found
 
 
 def router_order(route: HttpRoute) -> tuple[int, bool, bool, str, str]:

@@ -364,16 +364,44 @@ class Resolution(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Tls:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _TlsEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Resolution._Tls.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        TLS_UNSPECIFIED: Resolution._Tls.ValueType  # 0
+        """It is no router on port 443."""
+        TLS_USUAL: Resolution._Tls.ValueType  # 1
+        TLS_MODERN: Resolution._Tls.ValueType  # 2
+        """TLS 1.3."""
+        TLS_CLOSED: Resolution._Tls.ValueType  # 3
+        """They cannot be honoured."""
+
+    class Tls(_Tls, metaclass=_TlsEnumTypeWrapper):
+        """What a router's TLS options ask of clients, from the least to the most."""
+
+    TLS_UNSPECIFIED: Resolution.Tls.ValueType  # 0
+    """It is no router on port 443."""
+    TLS_USUAL: Resolution.Tls.ValueType  # 1
+    TLS_MODERN: Resolution.Tls.ValueType  # 2
+    """TLS 1.3."""
+    TLS_CLOSED: Resolution.Tls.ValueType  # 3
+    """They cannot be honoured."""
+
     CLOSED_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     HTTPS_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
+    TLS_FIELD_NUMBER: _builtins.int
     closed: _builtins.str
     """Why its requests get 403; empty = it is open."""
     http: _builtins.bool
     """On which ports it matches."""
     https: _builtins.bool
+    tls: Global___Resolution.Tls.ValueType
+    """It also holds for other routers' requests to its host (route_order.tls_of_hosts)."""
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteStep]:
         """What happens to a request, in order."""
@@ -390,10 +418,11 @@ class Resolution(_message.Message):
         https: _builtins.bool = ...,
         steps: _abc.Iterable[Global___RouteStep] | None = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
+        tls: Global___Resolution.Tls.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "http", b"http", "https", b"https", "notes", b"notes", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed", b"closed", "http", b"http", "https", b"https", "notes", b"notes", "steps", b"steps", "tls", b"tls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

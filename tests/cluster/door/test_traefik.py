@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from flota.cli.output.routes import request_of
-from flota.specs.routing.matching import route_for
+from flota.specs.routing.matching import has_host, route_for
 from flota.v1.front_door import MOST_MATCHES
 from flota.v1.route_patterns import replace_all
 from flota.v1.routes_pb2 import HttpRoute
@@ -30,6 +30,7 @@ from tests.needs import TOOLS
 
 pytestmark = pytest.mark.needs("traefik")
 SETS_AT_ONCE, VISITORS = 100, 6
+NO_HANDSHAKE = Answer(403, http.client.HTTPMessage(), b"no handshake")
 LISTS = ("users", "sourcerange", "prefixes", "middlewares", "authResponseHeaders")
 
 
@@ -125,7 +126,7 @@ def outcome(answer: Answer) -> tuple:
 
 
 def best_answer(real: Visitor, request: dict[str, str]) -> Answer:
-    """Traefik chooses TLS options by the server name, and answers 421 if they are not the router's. A client gets in
+    """Traefik chooses TLS options by the server name, and answers 421 if they are not the host's. A client gets in
     if it does under any name; a refused handshake counts as 403.
     """
     answer = real.ask(**request)
@@ -138,10 +139,21 @@ def best_answer(real: Visitor, request: dict[str, str]) -> Answer:
             answer = real.ask(**request, over=real.connect(True, request["source"], name, tls=request["tls"]))
             if answer.status != 421:
                 return answer
-    return Answer(403, http.client.HTTPMessage(), b"")
+    return NO_HANDSHAKE
 
 
-def intended(route: HttpRoute | None, request: dict[str, str], ours: Answer, theirs: Answer) -> str:
+def fails_tls_options(request: dict[str, str], route: HttpRoute, routes: list[HttpRoute]) -> bool:
+    """Whether the client does not fulfil those of its router, or of one that names its host."""
+    host, failed = request_of(request["url"], "GET", [], "").host, ["devices@file"]
+    failed += ["modern@file"] if request["tls"] == "1.2" else []
+    strict = [one for one in routes if one.router.tls_options in failed]
+    named = {name for one in strict for name in (one.host, *(each.value for each in one.router.conditions)) if name}
+    return route in strict or any(has_host(name, host) for name in named)
+
+
+def intended(
+    route: HttpRoute | None, routes: list[HttpRoute], request: dict[str, str], ours: Answer, theirs: Answer
+) -> str:
     """The name of a difference that docs/traefik.md has."""
     if route is None:
         return ""
@@ -149,7 +161,7 @@ def intended(route: HttpRoute | None, request: dict[str, str], ours: Answer, the
     if route.resolution.closed:
         has_reason = "missing@file" in router.middlewares or router.tls_options == "devices@file"
         return "closed" if ours.status == 403 and (has_reason or router.entry_points == ["vpn"]) else ""
-    if ours.status == 403 and (router.tls_options, request["tls"]) == ("modern@file", "1.2") and url[:6] == "https:":
+    if ours.status == 403 and url.startswith("https:") and fails_tls_options(request, route, routes):
         return "TLS options that Traefik drops"
     if ours.status == 400 and any(
         step.HasField("strip") or step.HasField("rewrite") for step in route.resolution.steps
@@ -170,11 +182,11 @@ def judge(one: LabelSet, routes: list[HttpRoute], door: Visitor, real: Visitor) 
         route = route_for(request_of(request["url"], request["method"], headers, request["source"]), routes)
         if (route is None) != (ours.status == 404) or (ours.status == 200 and ours.seen["port"] != route.port):
             yield f"! `route explain` differs: {request}: flota {outcome(ours)}"
-        elif outcome(ours) == outcome(theirs):
+        elif outcome(ours) == outcome(theirs) or (ours.status, theirs) == (404, NO_HANDSHAKE):
             yield str(ours.status)
         else:
             difference = f"! {request}: flota {outcome(ours)}, Traefik {outcome(theirs)}"
-            yield intended(route, request, ours, theirs) or difference
+            yield intended(route, routes, request, ours, theirs) or difference
 
 
 def compare(front: Door, directory: Path, seeds: range) -> Counter[str]:
@@ -263,6 +275,26 @@ def test_allow_lists_with_a_strategy(front: Door, program: int, tmp_path: Path) 
         theirs = [(one, real.ask(**one).status) for one in requests]
     assert [(one, front.ask(**one).status) for one in requests] == theirs
     assert {status for _, status in theirs} == {200, 403}
+
+
+def test_tls_options_hold_for_their_whole_host(front: Door, program: int, tmp_path: Path) -> None:
+    labels = {
+        "traefik.http.services.app.loadbalancer.server.port": str(program),
+        "traefik.http.routers.any.rule": "HostRegexp(`.+[.]s[.]test`)",
+        "traefik.http.routers.any.priority": "1",
+    }
+    for name, options in (("a", "devices@file"), ("b", "modern@file")):
+        labels[f"traefik.http.routers.{name}.rule"] = f"Host(`{name}.s.test`) && Path(`/admin`)"
+        labels[f"traefik.http.routers.{name}.tls.options"] = options
+    front.serve(state_of([service("app", labels=labels)], file_of([])))
+    requests = [
+        {"url": f"https://{name}.s.test/", "source": "127.0.0.1", "tls": tls}
+        for name in "abc"
+        for tls in ("1.2", "1.3")
+    ]
+    with traefik(tmp_path, {"app": labels}, file_of([])) as real:
+        theirs = [best_answer(real, one).status for one in requests]
+    assert [front.ask(**one).status for one in requests] == theirs == [403, 403, 403, 200, 200, 200]
 
 
 def test_all_matches_of_an_expression_are_replaced(front: Door, program: int, tmp_path: Path) -> None:

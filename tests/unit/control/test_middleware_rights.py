@@ -16,13 +16,14 @@ def labels(values):
 DEFINES = labels({"traefik.enable": "true", "traefik.http.middlewares.zip.compress": "true"})
 ROUTER = "routes { host: 'a.example.com' router { name: 'web' middlewares: 'zip@swarm' } }"
 CHAIN = labels({"traefik.http.middlewares.all.chain.middlewares": "zip"}) + ROUTER.replace("zip@swarm", "all")
+OTHER_KIND = labels({"traefik.tcp.middlewares.zip.ipallowlist.sourcerange": "::1"}) + ROUTER
 
 
 def resolution(swarm):
     return resolve(swarm.cluster.service("web"), catalog_of(swarm.store))[0].resolution
 
 
-@pytest.mark.parametrize("uses", [ROUTER, CHAIN])
+@pytest.mark.parametrize("uses", [ROUTER, CHAIN, OTHER_KIND])
 async def test_another_stacks_middleware_must_be_shared(swarm, uses):
     await swarm.create("", "proxy", DEFINES, "edge")
     await swarm.create("ben", "web", uses)
@@ -64,9 +65,10 @@ async def test_the_limit_stays_for_a_rollback_and_ends_when_an_admin_names_it(sw
     assert resolution(swarm).steps[0].compress
 
 
-async def test_forward_auth_does_not_fall_to_a_service_of_another_stack(swarm):
-    await swarm.create("ben", "web", "routes { host: 'a.example.com' auth: 'http://site/admin' }")
-    await swarm.create("", "site", "routes { host: 'bank.example.com' }", "bank")
+@pytest.mark.parametrize("host", ["site", "tasks.site", "tasks.example.com"])
+async def test_forward_auth_does_not_fall_to_a_service_of_another_stack(swarm, host):
+    await swarm.create("ben", "web", f"routes {{ host: 'a.example.com' auth: 'http://{host}/admin' }}")
+    await swarm.create("", "site", "routes { host: 'tasks.example.com' }", "bank")
     assert "no such service" in resolution(swarm).closed
     await swarm.update("", "site", "routes { auth_only: true }")
     assert resolution(swarm).steps[0].auth.service_id == swarm.cluster.service("site").id
