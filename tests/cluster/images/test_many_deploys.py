@@ -15,7 +15,7 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 DEPLOYS = int(os.environ.get("FLOTA_DEPLOYS", "1000"))
-LAYER = 1 << 20
+LAYER = 300_000
 COMPOSE = """services:
   web: {image: "app:${TAG}", build: ., command: sleep 999, stop_grace_period: 0s}
 """
@@ -44,7 +44,7 @@ def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Pat
     m1 = lab.nodes["m1"]
     (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY data /\n")
     (tmp_path / "compose.yml").write_text(COMPOSE)
-    with small_disk(lab, "m1", "100m") as disk, small_disk(lab, "w1", "60m"), Swarm(lab) as swarm:
+    with small_disk(lab, "m1", "60m") as disk, small_disk(lab, "w1", "30m"), Swarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == {"m1", "w1"}, "both nodes")
         fullest = 0.0
         for number in range(DEPLOYS):
@@ -56,6 +56,11 @@ def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Pat
             capfd.readouterr()
             usage = shutil.disk_usage(disk)
             fullest = max(fullest, usage.used / usage.total)
+            if number % 100 == 99:
+                with capfd.disabled():
+                    print(
+                        f"{number + 1} deploys: the disk is {usage.used / usage.total:.0%} full, {fullest:.0%} at most"
+                    )
 
         def runs(image: str) -> bool:
             return [(task.spec.container.image.partition("@")[0], sum(swarm.running("shop_web").values()))
