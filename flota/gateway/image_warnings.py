@@ -1,4 +1,7 @@
-"""Warnings about images that a client has resolved: /distribution has no field for them, a service's answer has."""
+"""Warnings about images that a client has resolved, for the answer to its next change of a service.
+
+/distribution has no field for a warning, and Docker's client does not print why it failed.
+"""
 
 from collections import OrderedDict
 
@@ -6,20 +9,20 @@ _KEPT = 256
 
 
 class ImageWarnings:
-    """The last warning for each of the recently resolved digests."""
+    """The last warning for each recently resolved digest, and for each name that could not be resolved."""
 
     def __init__(self) -> None:
-        self._by_digest: OrderedDict[str, str] = OrderedDict()
+        self._warnings: OrderedDict[str, str] = OrderedDict()
 
-    def note(self, digest: str, warning: str) -> None:
-        """Replace the warning of a digest; empty = it has none."""
-        self._by_digest.pop(digest, None)
+    def note(self, key: str, warning: str) -> None:
+        """Replace the warning of a digest or name; empty = it has none."""
+        self._warnings.pop(key, None)
         if warning:
-            self._by_digest[digest] = warning
-        if len(self._by_digest) > _KEPT:
-            self._by_digest.popitem(last=False)
+            self._warnings[key] = warning
+        if len(self._warnings) > _KEPT:
+            self._warnings.popitem(last=False)
 
     def take(self, image: str) -> list[str]:
-        """The warning for NAME@DIGEST, once."""
-        warning = self._by_digest.pop(image.partition("@")[2], "")
+        """The warning for a service's image, once."""
+        warning = self._warnings.pop(image.rpartition("@")[2], "")
         return [warning] if warning else []

@@ -72,8 +72,9 @@ class PullPolicy:
         self._platform = platform
         self._space = space
         self._refreshes: WeakValueDictionary[tuple[str, str], _Refresh] = WeakValueDictionary()
-        # Registries that could not be reached: until when they are not asked, and why.
-        self._unreachable: dict[str, tuple[float, str]] = {}
+        # Registries that could not be reached: until when they are not asked, and why. By host and limit: a name that
+        # was given by hand fails where a mirror has the others.
+        self._unreachable: dict[tuple[str, float], tuple[float, str]] = {}
 
     async def provide(self, reference: str, credentials: Credentials) -> StoredImage:
         """This node's image, or if it has none, another node's or the registry's.
@@ -98,13 +99,14 @@ class PullPolicy:
             return ""
         if name is None or name.digest:
             return ""
-        auth = "" if self._why_unreachable(name) else await credentials()
+        limit = REGISTRY_LIMIT if self._own(name) else _REFRESH_LIMIT
+        auth = "" if self._why_unreachable(name, limit) else await credentials()
         last = self._refreshes.setdefault((str(name), auth), _Refresh())
         wanted = last.begun + 1
         async with last.turn:
             if last.finished < wanted:
                 last.begun += 1
-                last.warning = await self._refresh(name, auth)
+                last.warning = await self._refresh(name, auth, limit)
                 last.finished = last.begun
             return last.warning
 
@@ -141,10 +143,9 @@ class PullPolicy:
         except ImageNotFound:
             return True
 
-    async def _refresh(self, name: ImageReference, auth: str) -> str:
+    async def _refresh(self, name: ImageReference, auth: str, limit: float) -> str:
         by_hand = self._own(name)
         try:
-            limit = REGISTRY_LIMIT if by_hand else _REFRESH_LIMIT
             digest = await self._ask(name, limit, lambda: current_digest(self._registries, name, auth))
             if not self._is_current(name, digest):
                 await self._fetch(str(name), auth)
@@ -185,7 +186,7 @@ class PullPolicy:
 
     async def _ask(self, name: ImageReference, limit: float, question: Callable[[], Awaitable[T]]) -> T:
         """Ask a registry that this node can do without. Raises RegistryUnreachable, and what `question` raises."""
-        if why := self._why_unreachable(name):
+        if why := self._why_unreachable(name, limit):
             raise RegistryUnreachable(why)
         now = asyncio.get_running_loop().time
         began = now()
@@ -197,12 +198,12 @@ class PullPolicy:
         except RegistryUnreachable as error:
             why = str(error)
         pause = min(_SHORTEST_PAUSE + _PAUSE_FACTOR * (now() - began), _LONGEST_PAUSE)
-        self._unreachable = {host: one for host, one in self._unreachable.items() if one[0] > now()}
-        self._unreachable[name.host] = now() + pause, why
+        self._unreachable = {key: one for key, one in self._unreachable.items() if one[0] > now()}
+        self._unreachable[name.host, limit] = now() + pause, why
         raise RegistryUnreachable(why)
 
-    def _why_unreachable(self, name: ImageReference) -> str:
-        until, why = self._unreachable.get(name.host, (0.0, ""))
+    def _why_unreachable(self, name: ImageReference, limit: float) -> str:
+        until, why = self._unreachable.get((name.host, limit), (0.0, ""))
         return why if until > asyncio.get_running_loop().time() else ""
 
     async def _fetch(self, reference: str, auth: str) -> StoredImage:

@@ -154,6 +154,12 @@ async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:
 
     async def once() -> None:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        if cluster.feature_level < 4:
+            # A leader of an earlier release would store it, and ignore it.
+            raise CommandFailed(
+                f"nothing was created: registry settings need feature level 4, and the swarm has "
+                f"{cluster.feature_level}: upgrade flota on all managers"
+            )
         cluster.spec.MergeFrom(more)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
 

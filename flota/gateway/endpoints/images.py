@@ -259,7 +259,13 @@ async def search(call: Call) -> web.StreamResponse:
 async def distribution(call: Call) -> web.StreamResponse:
     """Digest and platforms of an image in its registry."""
     request = ResolveImageRequest(reference=call.name("name"), registry_auth=call.registry_auth())
-    found = await call.backend.agent.ResolveImage(request)
+    try:
+        found = await call.backend.agent.ResolveImage(request)
+    except grpc.aio.AioRpcError as error:
+        if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAVAILABLE):
+            call.backend.image_warnings.note(request.reference, error.details() or "")
+        raise
+    call.backend.image_warnings.note(request.reference, "")
     call.backend.image_warnings.note(found.digest, found.warning)
     return answer(
         {
