@@ -29,6 +29,9 @@ from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.addresses import FloatingAddresses
+from flota.manager.controllers.backups.calls import BackupCalls
+from flota.manager.controllers.backups.jobs import BackupJobs
+from flota.manager.controllers.backups.loop import BackupLoop
 from flota.manager.controllers.copies.loop import Copies
 from flota.manager.controllers.copies.nodes import CalledNodes
 from flota.manager.controllers.copies.service import VolumeCopies
@@ -63,6 +66,7 @@ from flota.rpc.errors import FlotaError, Unavailable
 from flota.rpc.servers import local_server, node_server
 from flota.v1 import (
     audit_pb2_grpc,
+    backups_pb2_grpc,
     ca_pb2_grpc,
     checks_pb2_grpc,
     control_pb2_grpc,
@@ -77,6 +81,7 @@ from flota.v1 import (
     volume_copies_pb2_grpc,
     volumes_pb2_grpc,
 )
+from flota.v1.control_pb2 import CreateBackupRequest
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import ManagerConfig
 from flota.v1.types_pb2 import Peer
@@ -139,6 +144,8 @@ class Manager:
             usage=self._dispatcher.usage,
             operations=self._operations,
         )
+        swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)
+        self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file)
         self._here = ManagerHere()
         self._store_metrics, self._raft_metrics = StoreMetrics(self.store), RaftMetrics()
         identity = self._identity
@@ -229,6 +236,7 @@ class Manager:
         tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
         tasks_pb2_grpc.add_TasksServicer_to_server(TaskCalls(self.store, self._node_calls), server)
         audit_pb2_grpc.add_AuditServicer_to_server(self._audit, server)
+        backups_pb2_grpc.add_BackupsServicer_to_server(BackupCalls(self._backups, self._operations), server)
         users_pb2_grpc.add_UsersServicer_to_server(Users(self.store, note=self._audit.note), server)
         disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self._node_calls), server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
@@ -321,6 +329,7 @@ class Manager:
             StackController(self._operations, self._control.warnings),
             Features(self.store, self._members, self._level_of, self.config.node_id),
             UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
+            BackupLoop(self._backups),
             RootRotator(self.store),
             Notifications(self._operations),
             CertificateLoop(self._operations, self.config.node_id),

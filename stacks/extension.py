@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue
+from flota.specs.syntax.backups import plan_of, plan_tree
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.routes import parse_route, route_text
 from flota.specs.syntax.traefik import routes_of_labels
@@ -39,6 +40,11 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
         except BadValue as error:
             raise here.of(said, "routes").of(said["routes"], index).bad(error) from None
     _set_schedule(spec, said)
+    for index, entry in enumerate(said.get("backups", ())):
+        try:
+            spec.backups.append(plan_of(((key, str(value)) for key, value in entry.items()), entry["to"]))
+        except BadValue as error:
+            raise here.of(said, "backups").of(said["backups"], index).bad(error) from None
     if "sleep_after" in said:
         spec.sleep_after.CopyFrom(duration_message(parse_duration(said["sleep_after"])))
     for phase in _PHASES:
@@ -112,6 +118,8 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
             tree[f"{phase}_deadline"] = format_duration(nanoseconds_of(getattr(spec, phase).deadline))
     if spec.lost_after.ByteSize():
         tree["lost_after"] = lost_after_text(spec.lost_after)
+    if spec.backups:
+        tree["backups"] = [plan_tree(plan) for plan in spec.backups]
     if spec.stopped:
         tree["stopped"] = True
     own = [route_text(route) for route in spec.routes if not route.HasField("router")]

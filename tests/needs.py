@@ -40,6 +40,8 @@ TOOLS: dict[str, Path | str] = {
     "pgrep": "pgrep",
     "prometheus": CACHE / "prometheus/prometheus",
     "promtool": CACHE / "prometheus/promtool",
+    "rclone": CACHE / "rclone/bin/rclone",
+    "restic": "restic",
     "runc": CACHE / "runc/runc",
     "skopeo": "skopeo",
     "ssh": "ssh",

@@ -17,6 +17,7 @@ from typing import Any
 
 import structlog
 
+from flota.base.background import cancel, essential
 from flota.door.proxy import close as close_door
 from flota.overlay import Network
 from flota.overlay.diagnostics.checkup import NetworkChecks
@@ -48,6 +49,7 @@ from flota.v1.types_pb2 import TaskStatus
 from flota.worker import metrics
 from flota.worker.agent.description import describe
 from flota.worker.agent.membership import SessionMessages
+from flota.worker.backups.calls import BackupServicer
 from flota.worker.building.builder import Builder
 from flota.worker.building.calls import BuildCalls
 from flota.worker.calls.reverse_calls import ReverseCalls
@@ -308,9 +310,12 @@ class Worker:
         stack.push_async_callback(changes.stop)
         calls = ContainerCalls(self._runtime, self._images, containers, container_calls, changes, self._history)
         add_ContainersServicer_to_server(calls, server)
+        backups = BackupServicer(state, self._description.hostname, self._runtime, self._shadows.take)
+        stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
         self._reverse_calls = ReverseCalls(
             {
                 "flota.v1.Agent": agent,
+                "flota.v1.NodeBackups": backups,
                 "flota.v1.Tasks": task_calls,
                 "flota.v1.NetworkChecks": NetworkChecks(
                     self._network.view,

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     import grpc.aio
 
     from flota.v1.audit_pb2_grpc import AuditAsyncStub
+    from flota.v1.backups_pb2_grpc import BackupsAsyncStub
     from flota.v1.checks_pb2_grpc import NetworkChecksAsyncStub
     from flota.v1.control_pb2_grpc import ControlAsyncStub
     from flota.v1.disks_pb2_grpc import NodeDisksAsyncStub
@@ -119,6 +120,13 @@ class Session:
         from flota.v1.audit_pb2_grpc import AuditStub
 
         return AuditStub(self.channel)
+
+    @functools.cached_property
+    def backups(self) -> BackupsAsyncStub:
+        """Backups of volumes and of the swarm."""
+        from flota.v1.backups_pb2_grpc import BackupsStub
+
+        return BackupsStub(self.channel)
 
     @functools.cached_property
     def control(self) -> ControlAsyncStub:

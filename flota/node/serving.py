@@ -140,6 +140,7 @@ def socket_server(node: Node) -> grpc.aio.Server:
             ForwardedServices(service_paths("Tasks"), lambda: _for_tasks(node), _GONE.format("manager or worker")),
             ForwardedServices(
                 service_paths(
+                    "Backups",
                     "Control",
                     "Logs",
                     "NetworkChecks",

@@ -91,7 +91,7 @@ OURS = frozenset({
     "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
     "Mount.volume_copies", "Mount.volume_copy_every", "Mount.volume_copy_pause", "Mount.volume_lease",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",
-    "PortConfig.last_published_port", "PortConfig.interface", "ServiceSpec.balance",
+    "PortConfig.last_published_port", "PortConfig.interface", "ServiceSpec.balance", "ServiceSpec.backups",
 })  # fmt: skip
 # The fields that identify an item of a list across updates.
 _IDENTITY = {

@@ -5,6 +5,8 @@ STACK = "com.docker.stack.namespace"
 SHARED = "flota.shared-with"
 # A salted hash of a secret's content, written by `stack deploy`.
 FINGERPRINT = "flota.stack.fingerprint"
+# On the secrets of backup targets: only admins may use them.
+BACKUP_SECRET = "flota.backups"
 
 # A webhook is a config whose record label (flota.v1.stack_records) has this value.
 HOOK = "hook"

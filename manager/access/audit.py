@@ -23,6 +23,7 @@ from flota.rpc.errors import FlotaError
 from flota.v1 import audit_pb2_grpc
 from flota.v1.audit_pb2 import AuditPage, AuditRecord, ListAuditRequest, ListAuditResponse
 from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.backups_pb2 import BackupLocation
 from flota.v1.ids import new_id
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import task_name
@@ -155,6 +156,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
         """A name, if there is one: an id is meaningless once the object is gone."""
         # The first message of a stream, and a request that is passed on to a node.
         request = getattr(request, "start", None) or getattr(request, "request", None) or request
+        if isinstance(location := getattr(request, "location", None), BackupLocation):
+            return location.volume or "the swarm"
         for word, table in (
             ("service", self._store.services),
             ("network", self._store.networks),

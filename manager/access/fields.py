@@ -40,9 +40,13 @@ OPERATING = _names(
 )
 ORDINARY = _names(
     {
-        "ServiceSpec": "annotations task schedule endpoint depends_on balance lost_after",
+        "ServiceSpec": "annotations task schedule endpoint depends_on backups balance lost_after",
         "LostAfter": "duration never",
         "Schedule": "cron time_zone overlap time_limit catch_up",
+        "BackupPlan": """
+            path to schedule time_zone keep_last keep_hourly keep_daily keep_weekly keep_monthly keep_yearly before
+            after pause live
+        """,
         "Dependency": "service condition",
         "TaskSpec": "container resources placement",
         "ContainerSpec": """

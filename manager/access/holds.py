@@ -10,6 +10,7 @@ from flota.manager.access.permissions import is_for_managers, may_read_secret
 from flota.manager.access.volume_rights import mounts_node_path
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
+from flota.specs.ownership import BACKUP_SECRET
 from flota.v1.network_options import HOST, is_in_lan
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec
 from flota.v1.types_pb2 import Driver, Mount
@@ -44,7 +45,8 @@ def holds(tx: Transaction, caller: Caller, spec: ServiceSpec) -> Iterator[str]:
     for reference in container.secrets:
         secret = tx.secrets.get(reference.secret_id)
         if secret is not None and is_for_managers(secret.spec.annotations) and not may_read_secret(caller, secret):
-            yield f"the front door's secret {reference.secret_name}"
+            whose = "a backup target's" if BACKUP_SECRET in secret.spec.annotations.labels else "the front door's"
+            yield f"{whose} secret {reference.secret_name}"
 
 
 def _mounts(tx: Transaction, caller: Caller, spec: ServiceSpec) -> Iterator[str]:

@@ -6,7 +6,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.rights import role_word
 from flota.rpc.errors import PermissionDenied
-from flota.specs.ownership import SHARED, STACK
+from flota.specs.ownership import BACKUP_SECRET, SHARED, STACK
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.front_door import PAGE, PURPOSE, USERS
 from flota.v1.objects_pb2 import Secret
@@ -68,11 +68,11 @@ def sharing_advice(caller: Caller) -> str:
 
 
 def is_for_managers(annotations: Annotations) -> bool:
-    """Whether the managers or the front door act on an object for the whole cluster: certificates, DNS credentials.
+    """Whether the managers or the front door act on an object for the whole cluster: certificates, credentials.
 
     User lists and error pages take effect only in the routes that name them.
     """
-    return annotations.labels.get(PURPOSE, USERS) not in (USERS, PAGE)
+    return annotations.labels.get(PURPOSE, USERS) not in (USERS, PAGE) or BACKUP_SECRET in annotations.labels
 
 
 def may_read_secret(caller: Caller, secret: Secret) -> bool:

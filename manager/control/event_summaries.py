@@ -11,9 +11,10 @@ from typing import TypeVar
 
 from flota.manager.control import volume_events
 from flota.manager.store import Event, Store
-from flota.manager.store.schema import StackObject, StoreObject
+from flota.manager.store.schema import BackupObject, StackObject, StoreObject
 from flota.specs.schedules import run_name, state_word
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -21,7 +22,7 @@ from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")
-KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "notifier", "volume_home")
+KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "notifier", "volume_home", "backup_status")
 # What the command line keeps for itself in configs is no news.
 _RECORD = "flota.stack.record"
 _STACK = "com.docker.stack.namespace"
@@ -61,15 +62,17 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
             return None
         case VolumeHome() as home:
             action, attributes = volume_events.of_copies(home, old)
-        case Stack() | StoredRevision() | StackRun() | StackBatch():
+        case Stack() | StoredRevision() | StackRun() | StackBatch() | BackupTarget():
             return None
+        case BackupStatus() as status:
+            action, attributes = _backup(status, old) if event.kind != StoreAction.KIND_REMOVE else ("", None)
         case _:
             attributes = _named(event.object)
     if not action or attributes is None or (event.kind == StoreAction.KIND_REMOVE and isinstance(event.object, Task)):
         return None
     made = SwarmEvent(
         at=event.at,
-        kind="volume" if isinstance(event.object, VolumeHome) else event.word,
+        kind="volume" if isinstance(event.object, VolumeHome) else event.word.removesuffix("_status"),
         action=action,
         id=event.object.id,
         attributes={key: value for key, value in attributes.items() if value},
@@ -80,12 +83,22 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
 
 def _named(thing: StoreObject) -> dict[str, str] | None:
     """Networks, secrets and configs."""
-    assert not isinstance(thing, Task | Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome)
+    assert not isinstance(thing, Task | Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject)
     labels = thing.spec.annotations.labels
     if _RECORD in labels:
         return None
     made = {"name": thing.spec.annotations.name, "stack": labels.get(_STACK, "")}
     return made | ({"type": thing.spec.driver.name or "overlay"} if isinstance(thing, Network) else {})
+
+
+def _backup(status: BackupStatus, old: StoreObject | None) -> tuple[str, dict[str, str]]:
+    before = old if isinstance(old, BackupStatus) else BackupStatus()
+    made = {"name": status.volume or "(swarm)", "target": status.target, "service": status.service}
+    if status.failures > before.failures:
+        return "failed", made | {"error": status.error}
+    if status.last.id != before.last.id:
+        return "complete", made | {"backup": status.last.id, "node": status.last.node, "warning": status.warning}
+    return "overdue" if status.overdue and not before.overdue else "", made | {"due": status.due_at.ToJsonString()}
 
 
 def _task(task: Task, old: StoreObject | None, store: Store) -> tuple[str, dict[str, str]]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sized
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
 from flota.base.background import TaskGroup
+from flota.manager.metrics.backups import BackupMetrics
 from flota.manager.metrics.certificates import CertificateMetrics
 from flota.manager.metrics.services import ServiceMetrics
 from flota.manager.metrics.volume_copies import CopyMetrics
@@ -32,6 +33,7 @@ class StoreMetrics:
         plain = {word: f"{word.capitalize()}s in the store." for word in ("service", "network", "secret", "config")}
         self.plain = {word: Gauge(f"flota_manager_{word}s", text, registry=registry) for word, text in plain.items()}
         self._services = ServiceMetrics(store, registry)
+        self._backups = BackupMetrics(store, registry)
         self._certificates = CertificateMetrics(store, registry)
         self._copies = CopyMetrics(store, registry)
         self._clear()
@@ -40,6 +42,7 @@ class StoreMetrics:
         """Runs until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._services.run())
+            group.create_task(self._backups.run())
             group.create_task(self._certificates.run())
             group.create_task(self._copies.run())
             group.create_task(self._follow())

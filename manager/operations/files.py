@@ -16,6 +16,7 @@ from flota.manager.access.permissions import (
 from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webhook
 from flota.manager.controllers.acme.facts import read
 from flota.manager.controllers.acme.settings import read_binding
+from flota.manager.operations.backup_targets import check_not_of_target
 from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.lookup import find
 from flota.manager.operations.notifiers import check_secret_unused
@@ -27,7 +28,7 @@ from flota.manager.store import Reader, Transaction, View
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, InvalidArgument
 from flota.specs.errors import SpecError
-from flota.specs.ownership import HOOK_SERVICE
+from flota.specs.ownership import BACKUP_SECRET, HOOK_SERVICE
 from flota.specs.routing.definitions import read_file
 from flota.v1.front_door import (
     CERTIFICATE,
@@ -142,6 +143,8 @@ def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str) -
     check_secret_unused(tx, found.id)
     users = [*tx.services.by(kind.word, found.id), *routed_with(tx.services, kind.word, found)]
     check_unused(kind.word, name, found.id, users, op.claims)
+    if isinstance(found, Secret):
+        check_not_of_target(tx, found)
     tx.remove(found)
 
 
@@ -174,7 +177,8 @@ def _admit(
 
 def _check_not_for_managers(caller: Caller, word: str, annotations: Annotations) -> None:
     if is_for_managers(annotations) and not is_admin(caller):
-        raise needs_role(caller, f"a {word} with the label {PURPOSE}={annotations.labels[PURPOSE]}")
+        label = BACKUP_SECRET if BACKUP_SECRET in annotations.labels else PURPOSE
+        raise needs_role(caller, f"a {word} with the label {label}={annotations.labels[label]}")
 
 
 def _check_door_config(annotations: Annotations, data: bytes) -> None:

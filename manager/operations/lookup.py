@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from flota.manager.store import Reader
-from flota.manager.store.schema import StackObject, StoreObject
+from flota.manager.store.schema import BackupObject, StackObject, StoreObject
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.control_pb2 import ListFilters
@@ -52,7 +52,7 @@ def name_of(thing: StoreObject) -> str:
         return task_name(thing)
     if isinstance(thing, Node):
         return thing.description.hostname
-    if isinstance(thing, Notifier | AuditPage | StackObject | VolumeHome):
+    if isinstance(thing, Notifier | AuditPage | StackObject | VolumeHome | BackupObject):
         return ""
     if isinstance(thing, ServiceHistory):
         return thing.revisions[-1].spec.annotations.name if thing.revisions else ""
@@ -63,7 +63,7 @@ def labels_of(thing: StoreObject) -> dict[str, str]:
     """The labels a user gave."""
     if isinstance(thing, Task):
         return dict(thing.service_annotations.labels)
-    if isinstance(thing, Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome):
+    if isinstance(thing, Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject):
         return {}
     return dict(thing.spec.annotations.labels)
 
@@ -89,7 +89,7 @@ def _answers_to(thing: StoreObject) -> set[str]:
     if isinstance(thing, Task):
         # A name in a filter of tasks may be the service's, or service.slot.
         names |= {thing.service_annotations.name, f"{thing.service_annotations.name}.{thing.slot or thing.node_id}"}
-    elif not isinstance(thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome):
+    elif not isinstance(thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject):
         names.add(thing.spec.annotations.name)
     return names - {""}
 

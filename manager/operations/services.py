@@ -12,6 +12,7 @@ from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.clock import seconds, timestamp
 from flota.manager.operations import runs
 from flota.manager.operations.admission import check_known_to_all, check_ports_free
+from flota.manager.operations.backup_targets import require_targets
 from flota.manager.operations.logins import login_for
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
@@ -275,6 +276,7 @@ def _admit(tx: Transaction, op: Operation, service: Service, stored: Service | N
     check_signed(tx, spec, op.proofs, before)
     _check_no_cycle(tx, spec)
     check_known_to_all(tx, spec)
+    require_targets(tx, op, spec)
     check_ports_free(tx, service.id, spec)
     check_routes_free(tx, service.id, spec)
     limit_names(op.caller_in(tx), service, stored)

@@ -13,6 +13,7 @@ from flota.specs.task_templates import expand
 from flota.specs.volume_copies import is_copied, is_leased
 from flota.specs.volume_writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.specs_pb2 import TaskSpec
@@ -21,6 +22,7 @@ from flota.v1.store_pb2 import Object
 from flota.v1.types_pb2 import TaskState
 
 StackObject = Stack | StoredRevision | StackRun | StackBatch
+BackupObject = BackupTarget | BackupStatus
 StoreObject = (
     Notifier
     | Node
@@ -34,6 +36,7 @@ StoreObject = (
     | AuditPage
     | StackObject
     | VolumeHome
+    | BackupObject
 )
 Keys = Callable[[Any], Iterable[Hashable]]
 
@@ -177,6 +180,7 @@ KINDS: dict[str, Kind] = {
                 "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
                 "copied": _asks_for_copies,
+                "backup_target": lambda service: {plan.to for plan in service.spec.backups} or (),
             },
         ),
         Kind(
@@ -203,6 +207,8 @@ KINDS: dict[str, Kind] = {
         Kind("service_history", ServiceHistory),
         Kind("audit_page", AuditPage, since=3),
         Kind("notifier", Notifier, lambda notifier: notifier.name, since=4),
+        Kind("backup_target", BackupTarget, lambda target: target.name, since=4),
+        Kind("backup_status", BackupStatus, since=4),
         Kind("stack", Stack, lambda stack: stack.name, since=4),
         Kind("stack_revision", StoredRevision, None, {"stack": lambda revision: (revision.stack,)}, since=4),
         Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, since=4),

@@ -27,6 +27,7 @@ from flota.manager.store.transaction import Transaction
 from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -109,6 +110,8 @@ class Store:
         self.stack_runs: Table[StackRun] = self._tables["stack_run"]
         self.stack_batches: Table[StackBatch] = self._tables["stack_batch"]
         self.volume_homes: Table[VolumeHome] = self._tables["volume_home"]
+        self.backup_targets: Table[BackupTarget] = self._tables["backup_target"]
+        self.backup_statuses: Table[BackupStatus] = self._tables["backup_status"]
 
     @property
     def cluster(self) -> Cluster | None:

@@ -9,6 +9,7 @@ from typing import Generic, Protocol, TypeVar
 
 from flota.manager.store.schema import Kind, StoreObject
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 
 M = TypeVar("M", bound=StoreObject)
@@ -142,3 +143,7 @@ class ReadTables(Protocol):
     def audits(self) -> Reader[AuditPage]: ...
     @property
     def volume_homes(self) -> Reader[VolumeHome]: ...
+    @property
+    def backup_targets(self) -> Reader[BackupTarget]: ...
+    @property
+    def backup_statuses(self) -> Reader[BackupStatus]: ...

@@ -12,6 +12,7 @@ from flota.manager.store.schema import KINDS, Kind, StoreObject, word_of, wrap
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -85,6 +86,8 @@ class Transaction:
         self.stack_runs: View[StackRun] = self._views["stack_run"]
         self.stack_batches: View[StackBatch] = self._views["stack_batch"]
         self.volume_homes: View[VolumeHome] = self._views["volume_home"]
+        self.backup_targets: View[BackupTarget] = self._views["backup_target"]
+        self.backup_statuses: View[BackupStatus] = self._views["backup_status"]
         self.actions: dict[tuple[str, str], StoreAction] = {}
 
     def create(self, thing: StoreObject) -> None:

@@ -31,6 +31,11 @@ SERVICE: Table = {
     ),
     "annotations.labels": ("deploy.labels", ""),
     "depends_on.*": ("depends_on.*", ""),
+    "backups": ("x-flota.backups", ""),
+    "backups.*": ("x-flota.backups.*", ""),
+    **{
+        f"backups.*.{key}": (f"x-flota.backups.*.{key}", "") for key in ("path", "to", "schedule", "time_zone", "pause")
+    },
     "balance": ("x-flota.balance", "{allowed}"),
     "endpoint.mode": ("deploy.endpoint_mode", ""),
     "endpoint.ports": (

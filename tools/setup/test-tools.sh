@@ -52,5 +52,7 @@ fetch_conda() {  # FOLDER PROGRAM PACKAGE…: the packages are installed in .cac
 }
 fetch_conda buildx docker-buildx docker-cli=29.5 docker-buildx=0.34
 fetch_conda traefik traefik traefik=3.7
+# Debian 12's cannot serve S3.
+fetch_conda rclone rclone rclone
 fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
 fetch_conda compose docker-compose docker-compose

@@ -5,14 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
-from flota.cli.failures import CommandFailed
-from flota.cli.groups import Command, Group
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.groups import Command, Group, Lazy
 from flota.cli.options import result_format_option
 from flota.cli.session import Session, talks
 from flota.cli.swarm_options import checked_address
@@ -22,34 +22,60 @@ if TYPE_CHECKING:
     from flota.v1.local_pb2 import RestoreRequest
 
 _PART = 1 << 20
+_LAZY = {
+    "target": Lazy("flota.cli.commands.backup_target", "target", "Manage the places that backups go to"),
+    "ls": Lazy("flota.cli.commands.backup_remote", "ls", "List the swarm's backups at a target"),
+    "fetch": Lazy("flota.cli.commands.backup_remote", "fetch", "Get a swarm's backup from a target, without a daemon"),
+    "rm": Lazy("flota.cli.commands.backup_remote", "rm", "Delete backups of the swarm at a target"),
+}
 
 
-@click.group(cls=Group)
+@click.group(cls=Group, lazy=_LAZY)
 def backup() -> None:
-    """Save a swarm's state to a file, and restore it."""
+    """Save a swarm's state to a file or a target, and restore it. For volumes: flota volume backup."""
 
 
-@backup.command("create", cls=Command, examples=["flota backup create /mnt/backups/swarm-$(date +%F)"])
-@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@backup.command(
+    "create",
+    cls=Command,
+    examples=["flota backup create /mnt/backups/swarm-$(date +%F)", "flota backup create --to offsite"],
+)
+@click.option("--to", "target", metavar="TARGET", help="Write to this backup target instead of a file.")
+@click.argument("file", required=False, type=click.Path(dir_okay=False, path_type=Path))
 @talks
-async def create(session: Session, file: Path) -> None:
+async def create(session: Session, file: Path | None, target: str | None) -> None:
     """Write services, secrets, nodes, the root key and all other state of the swarm to FILE. Nothing is interrupted.
 
     FILE is created or replaced only once the backup is complete and checked. With autolock it is encrypted with the
     unlock key.
     """
-    await save(session, file)
+    from flota.cli import backups
+    from flota.v1.backups_pb2 import BackupLocation, BackUpRequest
+
+    if (file is None) == (target is None):
+        raise BadFlag("either FILE or --to TARGET is needed")
+    if file is not None:
+        await save(session, file)
+    else:
+        await backups.create(session, BackUpRequest(location=BackupLocation(target=target or "")), None)
 
 
 async def save(session: Session, file: Path) -> None:
     """Write a backup to `file`, and print a line about it. Raises CommandFailed."""
     from flota.v1.control_pb2 import CreateBackupRequest
 
+    with replacing(file) as output:
+        async for message in session.control.CreateBackup(CreateBackupRequest()):
+            output.write(message.data)
+
+
+@contextlib.contextmanager
+def replacing(file: Path) -> Iterator[BinaryIO]:
+    """What the block writes becomes `file` if it is a whole backup; prints a line about it. Raises CommandFailed."""
     draft = file.with_name(f"{file.name}.part")
     try:
         with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as output:
-            async for message in session.control.CreateBackup(CreateBackupRequest()):
-                output.write(message.data)
+            yield output
             output.flush()
             os.fsync(output.fileno())
         made = _read(draft)

@@ -10,7 +10,7 @@ from flota.cli.groups import Command
 from flota.cli.options import filter_option
 from flota.cli.session import Session, talks
 
-_KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "volume")
+_KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "volume", "backup")
 _FILTERS = (
     "type", "event", "service", "task", "node", "network", "secret", "config", "stack", "image", "scope",
     # Docker's actions for tasks and nodes.
@@ -37,7 +37,7 @@ _FILTERS = (
 async def events(
     session: Session, since: str | None, until: str | None, filters: tuple[str, ...], form: str | None
 ) -> None:
-    """Show events of the swarm's services, tasks, nodes, networks, secrets and configs.
+    """Show events of the swarm's services, tasks, nodes, networks, secrets, configs and backups.
 
     Runs until Ctrl-C or --until. Managers remember the last 10,000 changes of the cluster's state; from before their
     start, the last 1,000 events.

@@ -12,6 +12,7 @@ _LAZY = {
     "inspect": Lazy("flota.cli.commands.volume_ls", "inspect", "Show volumes in detail"),
     "promote": Lazy("flota.cli.commands.volume_promote", "promote", "Go on from a copy after the loss of its home"),
     "rm": Lazy("flota.cli.commands.volume_rm", "rm", "Remove volumes"),
+    "backup": Lazy("flota.cli.commands.volume_backup", "backup", "Back up volumes, and restore them"),
     "prune": Lazy("flota.cli.commands.volume_rm", "prune", "Remove unused volumes"),
 }
 

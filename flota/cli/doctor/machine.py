@@ -103,6 +103,11 @@ def versions(machine: Machine) -> Iterator[Finding]:
             yield warning("versions", f"{name} {match[0]} is older than {needed}", f"install {name} {needed} or newer")
         else:
             yield ok("versions", f"{name} {match[0]}")
+    status, output = machine.run(["restic", "version"])
+    if status:
+        yield warning("versions", "restic does not run: this node can make no backups", "apt-get install restic")
+    else:
+        yield ok("versions", " ".join(output.split()[:2]))
 
 
 # Name of the feature, test command, whether it is required, and the fix.

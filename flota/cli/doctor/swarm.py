@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from flota.cli.doctor.backups import backup_findings
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 
 if TYPE_CHECKING:
@@ -119,6 +120,7 @@ async def cluster(session: Session) -> list[Finding]:
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *volumes_on_loss(stored, services),
+        *await backup_findings(session),
         *clocks(tasks, names),
     ]
 

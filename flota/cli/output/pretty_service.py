@@ -10,6 +10,7 @@ from flota.client.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
 from flota.specs.service_tasks import is_asleep
+from flota.specs.syntax.backups import plan_text
 from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.lost_after import lost_after_text
 from flota.specs.syntax.units import format_cpus, format_duration, format_size, nanoseconds_of
@@ -54,6 +55,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
     if is_asleep(service):
         lines.field("Asleep", since(service.asleep_since))
     lines.some("Waits For", service.waits_for)
+    for plan in spec.backups:
+        lines.field("Backup", plan_text(plan))
     if spec.routes:
         lines.title("Routes")
         for route in spec.routes:

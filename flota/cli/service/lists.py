@@ -14,13 +14,14 @@ from flota.cli.failures import BadFlag
 from flota.cli.service import values
 from flota.cli.service.scalars import read_flag
 from flota.specs.settings import LISTS, Setting
+from flota.specs.syntax.backups import parse_backup
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
 from flota.specs.syntax.routes import parse_place, parse_route
 from flota.v1.front_door import place_of
-from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import ConfigReference, GenericResource, PortConfig, SecretReference
 
 Flags = Mapping[str, Any]
@@ -114,6 +115,7 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
     _change_networks(spec, flags, network_ids)
     _change_ports(spec, flags)
     _change_routes(spec, flags)
+    _change_backups(spec, flags)
     if flags.get("depends_on_add") or flags.get("depends_on_rm"):
         _change_list(
             spec.depends_on,
@@ -122,6 +124,17 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
             lambda dependency: dependency.service,
             missing="--depends-on-rm",
         )
+
+
+def _change_backups(spec: ServiceSpec, flags: Flags) -> None:
+    """A target's name alone removes all plans with that target."""
+
+    def key(plan: BackupPlan) -> str:
+        return f"{plan.to}:{plan.path}"
+
+    names = flags.get("backup_rm") or ()
+    gone = [one for name in names for one in [key(plan) for plan in spec.backups if plan.to == name] or [name]]
+    _change_list(spec.backups, _read(flags, "backup_add", parse_backup), gone, key, missing="--backup-rm")
 
 
 def _change_files(spec: ServiceSpec, flags: Flags) -> None:

@@ -97,6 +97,8 @@ LISTS = (
     Setting("", "-l --label", "KEY=VALUE", "Label of the service."),
     Setting("", "--container-label", "KEY=VALUE", "Label of the containers."),
     Setting("", "-e --env", "KEY=VALUE", "Environment variable; KEY alone takes its value from this shell."),
+    Setting("", "--backup", "PLAN",
+        "Back up a volume: to=TARGET,schedule=CRON,keep-daily=N,before=COMMAND,path=PATH, …; named by TARGET[:PATH]."),
     Setting("", "--constraint", "EXPRESSION",
         "node.role==manager, node.labels.disk!=hdd, service.NAME==same-node|other-node, …"),
     Setting("", "--depends-on", "SERVICE[:CONDITION]",

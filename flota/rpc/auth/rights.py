@@ -20,6 +20,7 @@ Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Cont
 Control/GetStack Control/PlanStack Control/WatchStackRun
 Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 VolumeCopies/ListHomes
+Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
@@ -33,6 +34,7 @@ Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
+Backups/BackUp Backups/ListBackups
 NodeDisks/GetDiskUsage
 """
 # Exec and Attach among them: a container may have been given a hold on its node by an admin.
@@ -42,6 +44,7 @@ Control/CreateNotifier Control/ListNotifiers Control/RemoveNotifier Control/Test
 VolumeCopies/PromoteVolume
 Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinTokens Control/GetUnlockKey
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
+Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit

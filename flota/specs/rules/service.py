@@ -12,6 +12,7 @@ from typing import Any
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
+from flota.specs.rules.backups import check_backups
 from flota.specs.rules.names import (
     check_annotations,
     check_duration,
@@ -57,6 +58,7 @@ def check_service(spec: ServiceSpec) -> None:
     _check_sleep(spec)
     check_schedule(spec)
     _check_dependencies(spec)
+    check_backups(spec)
     _check_rebalance(spec)
     check_lost_after(spec.lost_after)
 

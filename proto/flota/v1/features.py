@@ -15,6 +15,9 @@
 |   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
 |   | schedules of jobs and their runs; notifiers |
 |   | copies of volumes and leases of their writers |
+|   | registry mirrors and insecure registries of the swarm |
+|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
+|   | backup targets, and plans of backups |
 """
 
 LEVEL = 4

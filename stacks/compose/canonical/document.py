@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from flota.specs.limits import MAX_TASKS
+from flota.specs.syntax.backups import MAX_KEPT, PERIODS
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical import builds, entries, mounts, ports
 from flota.stacks.compose.canonical.leaves import (
@@ -85,6 +86,9 @@ _EXTENSION = fields(
     {
         "max_concurrent": count(1, MAX_TASKS),
         "stopped": flag,
+        "backups": each_item(
+            fields({"pause": duration, "live": flag, **{f"keep_{period}": count(most=MAX_KEPT) for period in PERIODS}})
+        ),
         "routes": unique_texts,
         **dict.fromkeys(("schedule", "time_zone"), text),
         **dict.fromkeys(("time_limit", "catch_up"), duration),

@@ -160,3 +160,24 @@ tests:
             exp_annotations:
               summary: "The copies of volume late are behind: the loss of its node would cost more writes"
               description: flota volume inspect late says why.
+  - interval: 1m
+    input_series:
+      - {series: 'swarm_manager_leader{instance="m1"}', values: "1x30"}
+      - {series: 'flota_backup_failed{instance="m1",volume="db",target="nas"}', values: "1x30"}
+      - {series: 'flota_backup_failed{instance="m1",volume="fine",target="nas"}', values: "0x30"}
+      - {series: 'flota_backup_overdue{instance="m1",target="nas"}', values: "1x30"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: BackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: m1, volume: db, target: nas}
+            exp_annotations:
+              summary: The backup of db to nas has failed
+              description: flota volume backup ls says why.
+      - eval_time: 10m
+        alertname: BackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: m1, target: nas}
+            exp_annotations:
+              summary: The backup of the swarm to nas is overdue
+              description: flota volume backup ls says when the last one was made.

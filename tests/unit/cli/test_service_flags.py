@@ -196,6 +196,7 @@ CREATE: list[tuple[str, str]] = [
         'schedule { cron: "@daily" time_zone: "Asia/Tokyo" overlap: OVERLAP_QUEUE time_limit { seconds: 60 } '
         "catch_up { seconds: 120 } }",
     ),
+    ("--backup to=nas,schedule=@daily,keep-last=3", 'backups { to: "nas" schedule: "@daily" keep_last: 3 }'),
     ("--sleep-after 15m", "sleep_after { seconds: 900 }"),
     ("--strategy binpack", in_task("placement { strategy: PLACEMENT_STRATEGY_BINPACK }")),
     (

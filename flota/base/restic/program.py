@@ -1,0 +1,105 @@
+"""Runs restic once, with a time limit. It never outlives its caller, and gets the chance to remove its lock."""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from flota.base.background import to_the_end
+from flota.base.restic.access import ResticError
+
+# SIGINT is the only signal after which restic 0.14 removes its lock.
+_WRAPPER = ("setpriv", "--pdeathsig", "INT", "nice", "-n", "10")
+_STOP_TIMEOUT = 10.0
+_MAX_LINE = 64 << 20
+_MAX_ERRORS = 16 << 10
+_MAX_REASON = 400
+_PROGRESS = ("total_files", "files_done", "bytes_done")
+_INCOMPLETE = 3
+
+
+class Incomplete(ResticError):
+    """restic has made a snapshot without some files; `summary` is its last line of output."""
+
+    def __init__(self, why: str, summary: bytes) -> None:
+        super().__init__(why)
+        self.summary = summary
+
+
+async def run(
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    *,
+    timeout: float,  # noqa: ASYNC109 - progress extends it
+    cwd: Path | None = None,
+    stdin: int = asyncio.subprocess.DEVNULL,
+    stdout: int = asyncio.subprocess.PIPE,
+) -> bytes:
+    """The last line of output. `timeout` begins anew whenever restic reports progress. Raises ResticError."""
+    if shutil.which(command[0]) is None:
+        raise ResticError(f"{command[0]} is not installed: apt-get install {command[0]}")
+    try:
+        process = await asyncio.create_subprocess_exec(
+            *_WRAPPER, *command, stdin=stdin, stdout=stdout, stderr=asyncio.subprocess.PIPE, cwd=cwd,
+            env={**environment, "RESTIC_PROGRESS_FPS": "0.2"}, start_new_session=True, limit=_MAX_LINE,
+        )  # fmt: skip
+    except OSError as error:
+        raise ResticError(f"{command[0]} cannot be started: {error}") from None
+    errors = bytearray()
+    reading = asyncio.create_task(_keep_end(process, errors), name="restic's errors")
+    try:
+        async with asyncio.timeout(timeout) as limit:
+            last = await _last_line(process, limit, timeout)
+            await process.wait()
+            await asyncio.wait([reading])
+    except TimeoutError:
+        raise ResticError(f"no progress for {timeout:g} s: {reason(errors) or 'the target does not answer'}") from None
+    finally:
+        await to_the_end(_stop(process, reading))
+    if process.returncode == _INCOMPLETE:
+        raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:_MAX_REASON], last)
+    if process.returncode:
+        raise ResticError(reason(errors) or f"{command[0]} ended with status {process.returncode}")
+    return last
+
+
+async def _last_line(process: asyncio.subprocess.Process, limit: asyncio.Timeout, extension: float) -> bytes:
+    last, progress = b"", None
+    while process.stdout is not None and (line := await process.stdout.readline()):
+        if line.startswith(b'{"message_type":"status"'):
+            status = json.loads(line)
+            if progress != (progress := [status.get(key) for key in _PROGRESS]):
+                limit.reschedule(asyncio.get_running_loop().time() + extension)
+        elif line.strip():
+            last = line
+    return last
+
+
+async def _keep_end(process: asyncio.subprocess.Process, kept: bytearray) -> None:
+    while process.stderr is not None and (chunk := await process.stderr.read(_MAX_ERRORS)):
+        kept += chunk
+        del kept[:-_MAX_ERRORS]
+
+
+async def _stop(process: asyncio.subprocess.Process, reading: "asyncio.Task[None]") -> None:
+    for send, number in ((os.kill, signal.SIGINT), (os.killpg, signal.SIGKILL)):
+        if process.returncode is None:
+            # One that waits for a share does not end even when killed.
+            with suppress(ProcessLookupError, TimeoutError):
+                send(process.pid, number)
+                await asyncio.wait_for(process.wait(), _STOP_TIMEOUT)
+    reading.cancel()
+    await asyncio.wait([reading])
+
+
+def reason(errors: bytes | bytearray) -> str:
+    """The line of restic's standard error that says why: that of ssh, else the fatal one, else the last."""
+    lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
+    for prefix in ("subprocess ssh: ", "Fatal: ", "unable to create lock", ""):
+        if found := [line for line in lines if line.startswith(prefix)]:
+            return found[-1].removeprefix("subprocess ").removeprefix("Fatal: ")[:_MAX_REASON]
+    return ""

@@ -1,0 +1,165 @@
+"""One restic repository. A snapshot's host is the swarm's id; its tags have the other fields of BackupSnapshot."""
+
+import asyncio
+import json
+import re
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from flota.base.restic import program
+from flota.base.restic.access import ResticError, parse_url, restic_settings
+from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.specs_pb2 import BackupPlan
+
+# Seconds. restic itself retries for minutes where a bucket's name is wrong.
+_OPEN_TIMEOUT = 60.0
+_STALL_TIMEOUT = 900.0
+# For commands that report no progress.
+_LONG_TIMEOUT = 24 * 3600.0
+_PERIODS = ("last", "hourly", "daily", "weekly", "monthly", "yearly")
+_MISSING = re.compile(r"config file.*(does not exist|no such file)", re.IGNORECASE)
+_SWARM_FILE = "swarm.backup"
+
+
+class Repository:
+    """All methods raise ResticError. Without `cache` restic reads all metadata from the target each time."""
+
+    def __init__(self, access: BackupRepository, cache: Path | None = None) -> None:
+        self._access = access
+        self._cache = ["--cache-dir", str(cache), "--cleanup-cache"] if cache is not None else ["--no-cache"]
+
+    async def exists(self) -> bool:
+        """False if the target answers, and has no such repository."""
+        address = parse_url(self._access.url)
+        if address.kind == "directory":
+            # Never created: with a share that is not mounted, backups would go to the node's own disk.
+            try:
+                await program.run(["test", "-d", address.path or "/"], {}, timeout=_OPEN_TIMEOUT)
+            except ResticError:
+                raise ResticError(f"the directory {self._access.url} is missing or does not answer") from None
+        try:
+            await self._run(["--no-lock", "cat", "config"], _OPEN_TIMEOUT)
+        except ResticError as error:
+            if _MISSING.search(str(error)):
+                return False
+            raise
+        return True
+
+    async def prepare(self) -> None:
+        """Create the repository, or remove the locks of restics that are gone."""
+        await self._run(["unlock" if await self.exists() else "init"], _OPEN_TIMEOUT)
+
+    async def save(self, source: Path | int, snapshot: BackupSnapshot, scheduled_by: str, live: bool = False) -> str:
+        """Back up a directory, or the swarm's file from a descriptor. Sets the id of `snapshot`; returns a warning.
+
+        A snapshot that lacks files is removed again, unless the directory is `live`, where files come and go.
+        """
+        tags = [f"node={snapshot.node}", f"origin={snapshot.origin}", f"size={snapshot.size_bytes}"]
+        tags += [f"plan={scheduled_by}"] if scheduled_by else []
+        command = ["backup", "--json", "--host", snapshot.cluster_id, "--tag", ",".join(tags)]
+        if isinstance(source, Path):
+            # By name: with "." the directory's own owner and mode would be lost.
+            command += ["--one-file-system", "--", source.name]
+            streams: dict[str, Any] = {"cwd": source.parent}
+        else:
+            command += ["--stdin", "--stdin-filename", _SWARM_FILE]
+            streams = {"stdin": source}
+        try:
+            summary, warning = await self._run(command, _STALL_TIMEOUT, **streams), ""
+        except program.Incomplete as error:
+            summary, warning = error.summary, f"some files could not be read: {error}"
+        snapshot.id, snapshot.scheduled = _parsed(summary)["snapshot_id"], bool(scheduled_by)
+        if warning and not live:
+            await self._run(["forget", "--quiet", snapshot.id], _STALL_TIMEOUT)
+            raise ResticError(warning)
+        return warning
+
+    async def tend(self, plan: BackupPlan, newest: BackupSnapshot, scheduled_by: str, check: bool) -> str:
+        """After a scheduled backup: verify a tenth of the data if `check`, and apply the retention.
+
+        Returns what failed. Retention stays among the backups of the same swarm, service and origin as `newest`.
+        """
+        keep = [f"--keep-{period}={count}" for period in _PERIODS if (count := getattr(plan, f"keep_{period}"))]
+        among = ["--host", newest.cluster_id, "--tag", f"plan={scheduled_by},origin={newest.origin}"]
+        step = "the check of its repository"
+        try:
+            if check:
+                await self._run(["check", "--quiet", "--read-data-subset=10%"], _LONG_TIMEOUT)
+            step = "the removal of old ones"
+            if keep and scheduled_by:
+                await self._run(["forget", "--quiet", "--prune", "--group-by", "host", *among, *keep], _LONG_TIMEOUT)
+        except ResticError as error:
+            return f"the backup is written, but {step} failed: {error}"
+        return ""
+
+    async def snapshots(self) -> list[BackupSnapshot]:
+        """The oldest first."""
+        if not await self.exists():
+            return []
+        listed = await self._run(["--no-lock", "snapshots", "--json"], _STALL_TIMEOUT)
+        found = await asyncio.to_thread(lambda: [_snapshot(one) for one in _parsed(listed) or ()])
+        return sorted(found, key=lambda one: one.time.ToNanoseconds())
+
+    async def forget(self, ids: Iterable[str]) -> None:
+        """Remove snapshots, and the data that only they need."""
+        await self._run(["unlock"], _OPEN_TIMEOUT)
+        await self._run(["forget", "--quiet", "--prune", "--", *ids], _LONG_TIMEOUT)
+
+    async def restores_holes(self) -> bool:
+        """Whether this restic has `restore --sparse`, which came with 0.15."""
+        found = re.search(rb"restic (\d+)\.(\d+)", await self._run(["version"], _OPEN_TIMEOUT))
+        return found is not None and (int(found[1]), int(found[2])) >= (0, 15)
+
+    async def restore(self, id: str, into: Path, sparse: bool) -> None:
+        """Write the snapshot's directory below `into`, and read it back."""
+        command = ["--no-lock", "restore", "--quiet", "--verify", "--target", str(into)]
+        await self._run([*command, *(["--sparse"] if sparse else []), "--", id], _LONG_TIMEOUT)
+
+    async def fetch(self, id: str, descriptor: int) -> None:
+        """Write the swarm's file of a snapshot to `descriptor`."""
+        await self._run(["--no-lock", "dump", "--", id, f"/{_SWARM_FILE}"], _LONG_TIMEOUT, stdout=descriptor)
+
+    async def _run(self, arguments: Sequence[str], limit: float, **streams: Any) -> bytes:
+        with restic_settings(self._access) as (options, environment):
+            command = ["restic", *options, *self._cache, *arguments]
+            return await program.run(command, environment, timeout=limit, **streams)
+
+
+def choose(snapshots: Sequence[BackupSnapshot], id: str) -> BackupSnapshot:
+    """The one whose id begins with `id`; without an id the newest. Raises ResticError.
+
+    With several origins the newest may be of an empty volume that took the place of a lost one, so an id is needed.
+    """
+    if not snapshots:
+        raise ResticError("there is no backup")
+    if not id:
+        if (origins := len({one.origin for one in snapshots})) > 1:
+            raise ResticError(f"the backups are of {origins} different origins: choose one with --backup ID")
+        return snapshots[-1]
+    found = [one for one in snapshots if one.id.startswith(id)]
+    if len(found) != 1:
+        raise ResticError(f"{len(found)} backups begin with {id!r}" if found else f"there is no backup {id!r}")
+    return found[0]
+
+
+def _parsed(line: bytes) -> Any:
+    try:
+        return json.loads(line)
+    except ValueError:
+        raise ResticError(f"restic's answer is not JSON: {line[:100]!r}") from None
+
+
+def _snapshot(listed: Any) -> BackupSnapshot:
+    tags = dict(tag.partition("=")[::2] for tag in listed.get("tags") or ())
+    snapshot = BackupSnapshot(
+        id=listed["id"],
+        cluster_id=listed.get("hostname", ""),
+        node=tags.get("node", ""),
+        origin=tags.get("origin", ""),
+        size_bytes=int(tags["size"]) if tags.get("size", "").isdecimal() else 0,
+        scheduled="plan" in tags,
+    )
+    snapshot.time.FromDatetime(datetime.fromisoformat(listed["time"]))
+    return snapshot

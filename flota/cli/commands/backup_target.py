@@ -1,0 +1,141 @@
+"""`flota backup target`: the places that backups go to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TextIO, TypeVar
+
+import click
+
+from flota.cli.failures import CommandFailed
+from flota.cli.groups import Group
+from flota.cli.options import format_option, quiet_option
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.session import Session, talks
+
+if TYPE_CHECKING:
+    from flota.v1.backups_pb2 import BackupTarget
+
+F = TypeVar("F", bound=Callable[..., Any])
+_MAX_KEYS = 1 << 20
+_COLUMNS = (Column("Name", "NAME"), Column("URL", "URL"), Column("Secrets", "SECRETS"), Column("Swarm", "SWARM BACKUP"))
+server_keys_option = click.option(
+    "--server-keys",
+    type=click.File(errors="replace"),
+    help="File with the output of ssh-keyscan (SFTP), or the certificate of a private authority (S3).",
+)
+
+
+@click.group(cls=Group)
+def target() -> None:
+    """Manage the places that backups of volumes and of the swarm go to."""
+
+
+def _settings(function: F) -> F:
+    for option in (
+        click.option(
+            "--swarm-backup",
+            metavar="PLAN",
+            help="Also save the swarm's state: schedule=CRON,time-zone=ZONE,keep-daily=N, … (none = never).",
+        ),
+        server_keys_option,
+        click.option(
+            "--credentials-secret",
+            metavar="SECRET",
+            help="Secret with a private key (SFTP), or with AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=… (S3).",
+        ),
+        click.option("--password-secret", metavar="SECRET", help="Secret with the password that encrypts the backups."),
+    ):
+        function = option(function)
+    return function
+
+
+@target.command(
+    "create",
+    examples=[
+        "flota backup target create --password-secret backup-password nas /mnt/nas/backups",
+        "flota backup target create --password-secret pw --credentials-secret keys s3 s3:https://s3.example.com/bucket",
+        "flota backup target create --password-secret pw --swarm-backup schedule=@daily,keep-daily=14 nas /mnt/nas",
+    ],
+)
+@_settings
+@click.argument("name")
+@click.argument("url")
+@talks
+async def create(session: Session, name: str, **flags: Any) -> None:
+    """Define a target. URL is /DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST/BUCKET[/PREFIX].
+
+    Keep the password outside the swarm, too: no backup can be read without it.
+    """
+    from flota.v1.backups_pb2 import BackupTarget
+
+    await _store(session, BackupTarget(name=name), **flags)
+
+
+@target.command("update", examples=["flota backup target update --credentials-secret s3-keys-2 offsite"])
+@_settings
+@click.option("--url", metavar="URL", help="New location; existing backups are not moved.")
+@click.argument("name")
+@talks
+async def update(session: Session, name: str, **flags: Any) -> None:
+    """Change a target. Existing backups keep the password that they were made with."""
+    for stored in await _targets(session):
+        if stored.name == name:
+            return await _store(session, stored, **flags)
+    raise CommandFailed(f"backup target {name} not found")
+
+
+async def _store(
+    session: Session, changed: BackupTarget, server_keys: TextIO | None, swarm_backup: str | None, **texts: str | None
+) -> None:
+    from flota.cli.service.scalars import read_flag
+    from flota.specs.syntax.backups import parse_backup
+    from flota.v1.backups_pb2 import SetBackupTargetRequest
+
+    for field, text in texts.items():
+        if text is not None:
+            setattr(changed, field, text)
+    if server_keys is not None:
+        changed.server_keys = server_keys.read(_MAX_KEYS)
+    if swarm_backup in ("", "none"):
+        changed.ClearField("swarm")
+    elif swarm_backup is not None:
+        changed.swarm.CopyFrom(read_flag("swarm_backup", parse_backup, swarm_backup))
+    click.echo((await session.backups.SetBackupTarget(SetBackupTargetRequest(target=changed))).name)
+
+
+async def _targets(session: Session) -> list[BackupTarget]:
+    from google.protobuf.empty_pb2 import Empty
+
+    return list((await session.backups.ListBackupTargets(Empty())).targets)
+
+
+@target.command("ls", examples=["flota backup target ls"])
+@format_option
+@quiet_option("Print only names.")
+@talks
+async def ls(session: Session, form: str | None, quiet: bool) -> None:
+    """List the targets."""
+    from flota.specs.syntax.backups import plan_text
+
+    rows = [
+        {
+            "Name": one.name,
+            "URL": one.url,
+            "Secrets": ", ".join(filter(None, (one.password_secret, one.credentials_secret))),
+            "Swarm": plan_text(one.swarm),
+        }
+        for one in await _targets(session)
+    ]
+    print_rows(_COLUMNS, rows, form, quiet, key="Name")
+
+
+@target.command("rm", examples=["flota backup target rm nas"])
+@click.argument("name")
+@talks
+async def rm(session: Session, name: str) -> None:
+    """Remove a target that no service uses. Its backups stay where they are."""
+    from flota.v1.backups_pb2 import RemoveBackupTargetRequest
+
+    await session.backups.RemoveBackupTarget(RemoveBackupTargetRequest(name=name))
+    click.echo(name)

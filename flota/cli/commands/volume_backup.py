@@ -1,0 +1,136 @@
+"""`flota volume backup`: saves volumes with restic, lists their backups, and restores them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli import backups, completion
+from flota.cli.groups import Group
+from flota.cli.options import confirmed, force_option, format_option, quiet_option, result_format_option
+from flota.cli.session import Session, talks
+from flota.client import lookup
+
+if TYPE_CHECKING:
+    from flota.v1.backups_pb2 import BackupLocation
+
+_volume = click.argument("volume", shell_complete=completion.volumes)
+_reader = click.option("--node", default="", metavar="NODE", help="Node that reads the target (default: the volume's).")
+
+
+@click.group(cls=Group)
+def backup() -> None:
+    """Back up volumes to a directory, SFTP or S3, and restore them.
+
+    `flota backup target create` defines where backups go; `--backup` of a service schedules them.
+    """
+
+
+@backup.command(
+    "create",
+    examples=[
+        "flota volume backup create --to offsite shop_db",
+        "flota volume backup create --before 'pg_dumpall -U postgres -f $PGDATA/dump.sql' shop_db",
+    ],
+)
+@click.option("--to", "target", default="", metavar="TARGET", help=backups.TARGET_HELP)
+@click.option("--node", default="", metavar="NODE", help="Node of the volume, if several have one of this name.")
+@click.option("--before", default="", metavar="COMMAND", help="Run this in the volume's task first.")
+@click.option("--after", default="", metavar="COMMAND", help="Run this in the task once the files are read.")
+@click.option("--pause", metavar="DURATION", help="Longest freeze of the volume's writers (default: 5s).")
+@click.option("--live", is_flag=True, help="Read the files while they change: no freeze, and no consistent state.")
+@result_format_option
+@_volume
+@talks
+async def create(
+    session: Session,
+    volume: str,
+    target: str,
+    node: str,
+    before: str,
+    after: str,
+    pause: str | None,
+    live: bool,
+    form: str | None,
+) -> None:
+    """Back up VOLUME now, as it is at one instant. Its tasks go on running.
+
+    Options default to those of the volume's plan. No retention removes this backup.
+    """
+    from flota.cli.service.scalars import read_flag
+    from flota.specs.syntax.units import duration_message, parse_duration
+    from flota.v1.backups_pb2 import BackUpRequest
+    from flota.v1.specs_pb2 import BackupPlan
+
+    options = BackupPlan(before=before, after=after, live=live)
+    if pause is not None:
+        options.pause.CopyFrom(duration_message(read_flag("pause", parse_duration, pause)))
+    location = await _location(session, target, volume, node)
+    await backups.create(session, BackUpRequest(location=location, options=options), form)
+
+
+@backup.command("ls", examples=["flota volume backup ls", "flota volume backup ls --from offsite shop_db"])
+@backups.from_option
+@_reader
+@format_option
+@quiet_option()
+@click.argument("volume", required=False, default="", shell_complete=completion.volumes)
+@talks
+async def ls(session: Session, volume: str, target: str, node: str, form: str | None, quiet: bool) -> None:
+    """List the backups of VOLUME; without it, how the backups of all volumes stand."""
+    if volume:
+        answer = await session.backups.ListBackups(await _location(session, target, volume, node))
+        backups.print_snapshots(answer.snapshots, form, quiet)
+    else:
+        node_id = (await lookup.node(session, node)).id if node else ""
+        await backups.print_statuses(session, target, node_id, form, quiet)
+
+
+@backup.command(
+    "restore",
+    examples=[
+        "flota volume backup restore shop_db shop_db_restored",
+        "flota volume backup restore --from offsite --backup 4f1c09aa --node w2 shop_db",
+    ],
+)
+@backups.from_option
+@click.option("--backup", "id", default="", metavar="ID", help="Backup to restore (default: the newest).")
+@click.option("--node", default="", metavar="NODE", help="Node of the new volume (default: VOLUME's, else any).")
+@_volume
+@click.argument("name", required=False, default="", metavar="[NEW_VOLUME]")
+@talks
+async def restore(session: Session, volume: str, name: str, target: str, id: str, node: str) -> None:
+    """Restore a backup of VOLUME into a new volume. No existing volume is changed.
+
+    Without NEW_VOLUME it gets its old name, which must be free: in another swarm, or once its lost node is removed.
+    """
+    from flota.v1.backups_pb2 import RestoreVolumeRequest
+
+    location = await _location(session, target, volume, node)
+    request = RestoreVolumeRequest(location=location, snapshot_id=id, name=name or volume)
+    answer = await session.backups.RestoreVolume(request)
+    click.echo(f"Volume {request.name} restored on {answer.hostname} from backup {backups.described(answer.snapshot)}.")
+
+
+@backup.command("rm", examples=["flota volume backup rm shop_db 4f1c09aa"])
+@backups.from_option
+@_reader
+@force_option
+@_volume
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@talks
+async def rm(session: Session, volume: str, ids: tuple[str, ...], target: str, node: str, force: bool) -> None:
+    """Delete backups of VOLUME."""
+    if confirmed(f"This deletes backups of volume {volume} for good.", force):
+        await backups.remove(session, await _location(session, target, volume, node), ids)
+
+
+async def _location(session: Session, target: str, volume: str, node: str) -> BackupLocation:
+    from flota.cli.failures import BadFlag
+    from flota.v1.backups_pb2 import BackupLocation
+
+    if not volume:
+        # An empty name would stand for the swarm's own state.
+        raise BadFlag("the volume's name is empty")
+    return BackupLocation(target=target, volume=volume, node_id=(await lookup.node(session, node)).id if node else "")

@@ -1,0 +1,31 @@
+"""A BackupStatus in words, for events, `doctor`, lists and the dashboard. Pure."""
+
+import time
+
+from flota.v1.backups_pb2 import BackupStatus
+
+
+def subject(status: BackupStatus) -> str:
+    """What is backed up, and where to."""
+    return f"{f'volume {status.volume}' if status.volume else 'the swarm'} to {status.target}"
+
+
+def state(status: BackupStatus) -> str:
+    """One word: failed, overdue, running, ok or planned."""
+    if status.error:
+        return "failed"
+    if status.overdue:
+        return "overdue"
+    if status.running:
+        return "running"
+    return "ok" if status.HasField("last") else "planned"
+
+
+def trouble(status: BackupStatus) -> str:
+    """Why the backups need attention; empty if they do not."""
+    if status.error:
+        return f"the backup of {subject(status)} failed: {status.error}"
+    if status.overdue:
+        due = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(status.due_at.seconds))
+        return f"the backup of {subject(status)} is overdue: it was planned for {due}"
+    return ""

@@ -1,0 +1,57 @@
+"""What restic is given, and how its end is handled."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from flota.base.restic import program
+from flota.base.restic.access import ResticError, check_access, parse_url, restic_settings
+from flota.v1.backups_pb2 import BackupRepository
+
+
+@pytest.mark.parametrize(
+    "url", ["backups", "/a/../b", "/a\nb", "sftp://host/a", "sftp://a@host:0/a", "s3:https://host", "rest:http://h/"]
+)
+def test_invalid_urls_are_refused(url: str) -> None:
+    with pytest.raises(ResticError, match="is needed"):
+        parse_url(url)
+
+
+def test_a_password_in_a_url_is_refused_and_not_repeated() -> None:
+    with pytest.raises(ResticError, match="ann:…@host"):
+        parse_url("sftp://ann:hunter2@host/backups")
+
+
+@pytest.mark.parametrize(
+    ("url", "credentials", "why"),
+    [
+        ("s3:https://host/b", b"", "S3 needs credentials"),
+        ("s3:https://host/b", b"AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=", "S3 needs credentials"),
+        ("s3:https://host/b", b"AWS_ACCESS_KEY_ID=a\nREGION=b", "line 2"),
+        ("sftp://a@host/b", b"hunter2", "a private key"),
+        ("sftp://a@host/b", b"-----BEGIN OPENSSH PRIVATE KEY-----", "ssh-keyscan"),
+    ],
+)
+def test_credentials_must_fit_the_url(url: str, credentials: bytes, why: str) -> None:
+    with pytest.raises(ResticError, match=why):
+        check_access(BackupRepository(url=url, password=b"x", credentials=credentials))
+
+
+def test_no_secret_is_in_the_command_line() -> None:
+    keys = b"[default]\r\naws_access_key_id = id\r\nexport AWS_SECRET_ACCESS_KEY='hunter3'\r\n"
+    access = BackupRepository(url="s3:https://host/b/", volume="db", password=b"hunter2", credentials=keys)
+    with restic_settings(access) as (options, environment):
+        assert Path(options[1]).read_bytes() == b"hunter2"
+    assert "hunter" not in " ".join(options)
+    assert options[-1] == "s3:https://host/b/volumes/db"
+    assert (environment["AWS_ACCESS_KEY_ID"], environment["AWS_SECRET_ACCESS_KEY"]) == ("id", "hunter3")
+
+
+async def test_a_program_without_progress_is_ended(tmp_path: Path) -> None:
+    status = '{"message_type":"status","bytes_done":1}'
+    script = f"echo $$ >{tmp_path}/pid; echo retrying >&2; while sleep 0.02; do echo '{status}'; done"
+    with pytest.raises(ResticError, match=r"no progress for 1 s: retrying"):
+        await program.run(["sh", "-c", script], {"PATH": "/usr/bin:/bin"}, timeout=1)
+    pid = await asyncio.to_thread((tmp_path / "pid").read_text)
+    assert not await asyncio.to_thread(Path(f"/proc/{pid.strip()}").exists)

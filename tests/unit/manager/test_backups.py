@@ -1,0 +1,185 @@
+"""The leader's part of backups, on virtual time. The nodes' part is in tests/cluster/backups."""
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from flota.base.background import cancel
+from flota.manager.controllers.backups.calls import BackupCalls
+from flota.manager.controllers.backups.jobs import BackupJobs
+from flota.manager.controllers.backups.loop import BackupLoop
+from flota.manager.controllers.backups.series import planned
+from flota.manager.operations import Operations
+from flota.rpc.auth.callers import Caller, set_caller
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.simulation.virtual_time import VirtualClock, run
+from flota.specs.backup_status import state
+from flota.specs.ownership import STACK
+from flota.specs.syntax.backups import parse_backup
+from flota.specs.syntax.mounts import parse_mount
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.backups_pb2 import BackUpRequest, BackUpResponse, RemoveBackupTargetRequest, SetBackupTargetRequest
+from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
+from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
+from flota.v1.users_pb2 import User, UserRole
+from tests.unit.control.cluster import Cluster
+
+HOUR = 3600
+
+
+class Swarm(Cluster):
+    """Has the target `nas`, and stands in for the nodes."""
+
+    def __init__(self) -> None:
+        super().__init__(clock=VirtualClock())
+        self.asked: list[tuple[float, str, Any]] = []
+        self.answers, self.takes = True, 1.0
+        self.jobs = BackupJobs(self.store, self.clock, self, "", None)
+        self.calls = BackupCalls(self.jobs, Operations(self.store, self.clock, self.random))
+
+    async def prepare(self) -> None:
+        set_caller(Caller(Kind.CALLER_LOCAL))
+        await self.begin()
+        secret = SecretSpec(data=b"x", annotations={"name": "password", "labels": {STACK: "shop"}})
+        await self.control.CreateSecret(CreateSecretRequest(spec=secret), None)
+        target = {"name": "nas", "url": "/mnt", "password_secret": "password"}
+        await self.calls.SetBackupTarget(SetBackupTargetRequest(target=target), None)
+        await asyncio.sleep(-self.clock.now() % HOUR + 1)
+
+    async def ask(self, node_id: str, method: str, request: Any, kind: Any) -> BackUpResponse:
+        self.asked.append((self.clock.now(), node_id, request))
+        if not self.answers:
+            raise Unavailable("node w1 is down")
+        await asyncio.sleep(self.takes)
+        return BackUpResponse(snapshot={"id": str(len(self.asked))})
+
+    async def holder(self, hostname: str, *volumes: str) -> None:
+        await self.add_node(hostname)
+        node = copy.deepcopy(self.node(hostname))
+        for name in volumes:
+            node.description.volumes.add(name=name)
+        await self.put(node)
+
+    async def create(self, source="data", plan="to=nas,schedule=@hourly", replicas=1, stack="shop", secret="") -> None:
+        spec = ServiceSpec(annotations={"name": f"{stack}_db", "labels": {STACK: stack}}, backups=[parse_backup(plan)])
+        spec.replicated.replicas, spec.task.container.image = replicas, "db"
+        spec.task.container.mounts.append(parse_mount(f"source={source},target=/data"))
+        if secret:
+            spec.task.container.secrets.add(secret_name=secret)
+        await self.control.CreateService(CreateServiceRequest(spec=spec), None)
+
+    async def become_operator(self, stack: str) -> None:
+        cluster, role = copy.deepcopy(self.store.cluster), UserRole.USER_ROLE_OPERATOR
+        cluster.users["ann"].CopyFrom(User(name="ann", role=role, serial="1", stacks=[stack]))
+        await self.put(cluster)
+        set_caller(Caller(Kind.CALLER_USER, user="ann", serial="1", user_role=role, stacks=frozenset([stack])))
+
+    @asynccontextmanager
+    async def leading(self):
+        task = asyncio.create_task(BackupLoop(self.jobs).run())
+        yield
+        assert not task.done()
+        await cancel(task)
+
+    @property
+    def status(self):
+        [status] = self.store.backup_statuses
+        return status
+
+
+def in_virtual_time(test: Callable[[Swarm], Awaitable[None]]) -> Callable[[], None]:
+    async def main() -> None:
+        swarm = Swarm()
+        await swarm.prepare()
+        await test(swarm)
+
+    return lambda: run(main())
+
+
+@in_virtual_time
+async def test_backups_follow_their_schedule_and_missed_ones_are_made_up_once(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.create()
+    async with swarm.leading():
+        await asyncio.sleep(2.5 * HOUR)
+    assert [round(at) % HOUR for at, _, _ in swarm.asked] == [0, 0]
+    assert [request.check for _, _, request in swarm.asked] == [True, False]
+    await asyncio.sleep(5 * HOUR)
+    async with swarm.leading():
+        await asyncio.sleep(600)
+    assert len(swarm.asked) == 3
+    assert state(swarm.status) == "ok"
+
+
+@in_virtual_time
+async def test_a_failure_is_retried_less_and_less_often_until_it_works(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.create()
+    swarm.answers = False
+    async with swarm.leading():
+        await asyncio.sleep(HOUR + 500)
+        assert [round(at / 60) % 60 for at, _, _ in swarm.asked] == [0, 1, 3, 7]
+        assert (swarm.status.error, swarm.status.overdue) == ("node w1 is down", False)
+        await asyncio.sleep(HOUR)
+        assert swarm.status.overdue
+        swarm.answers = True
+        await asyncio.sleep(HOUR)
+    assert state(swarm.status) == "ok"
+
+
+@in_virtual_time
+async def test_a_job_that_hangs_is_overdue_and_gets_no_second_one(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.create()
+    swarm.takes = 10 * HOUR
+    async with swarm.leading():
+        await asyncio.sleep(2.1 * HOUR)
+    assert (state(swarm.status), len(swarm.asked)) == ("overdue", 1)
+
+
+@in_virtual_time
+async def test_each_slot_and_each_directory_of_several_replicas_is_backed_up(swarm: Swarm) -> None:
+    await swarm.holder("w1", "part-1", "logs")
+    await swarm.holder("w2", "part-2", "logs")
+    await swarm.create("part-{{.Task.Slot}}", replicas=3)
+    await swarm.create("logs", replicas=2, stack="web")
+    hosts = {node.id: node.description.hostname for node in swarm.store.nodes}
+    found = sorted((one.volume, hosts[one.node_id]) for one in planned(swarm.store).values())
+    assert found == [("logs", "w1"), ("logs", "w2"), ("part-1", "w1"), ("part-2", "w2")]
+    with pytest.raises(FailedPrecondition, match="is on w1, w2: say which with --node"):
+        await swarm.calls.BackUp(BackUpRequest(location={"volume": "logs"}), None)
+    with pytest.raises(InvalidArgument, match="volume"):
+        await swarm.calls.BackUp(BackUpRequest(location={"volume": "a/b"}), None)
+
+
+@in_virtual_time
+async def test_a_plan_needs_its_target(swarm: Swarm) -> None:
+    with pytest.raises(NotFound, match="backup target elsewhere"):
+        await swarm.create(plan="to=elsewhere")
+    await swarm.create()
+    with pytest.raises(FailedPrecondition, match="in use by service shop_db"):
+        await swarm.calls.RemoveBackupTarget(RemoveBackupTargetRequest(name="nas"), None)
+    cluster = copy.deepcopy(swarm.store.cluster)
+    cluster.feature_level = 3
+    await swarm.put(cluster)
+    with pytest.raises(FailedPrecondition, match="needs feature level 4"):
+        await swarm.create(stack="web")
+
+
+@in_virtual_time
+async def test_an_operator_backs_up_only_planned_volumes_of_the_own_stack(swarm: Swarm) -> None:
+    await swarm.holder("w1", "shop_data", "web_data", "loose")
+    await swarm.create("web_data", stack="web")
+    await swarm.become_operator("shop")
+    with pytest.raises(PermissionDenied, match="a backup target's secret password"):
+        await swarm.create("shop_data", secret="password")
+    await swarm.create("shop_data")
+    await swarm.calls.BackUp(BackUpRequest(location={"volume": "shop_data"}), None)
+    for volume, options in (("web_data", {}), ("loose", {}), ("", {}), ("shop_data", {"before": "id"})):
+        with pytest.raises(PermissionDenied):
+            await swarm.calls.BackUp(BackUpRequest(location={"volume": volume}, options=options), None)
+    assert len(swarm.asked) == 1

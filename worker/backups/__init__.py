@@ -1,0 +1,1 @@
+"""Backups and restores of this node's volumes, on the leader's request."""

@@ -1,0 +1,50 @@
+"""Finishes a directory that restic has restored, before it becomes a volume. No container has it yet."""
+
+import asyncio
+import os
+import stat
+from pathlib import Path
+
+from flota.base.restic.access import ResticError
+from flota.worker.runtime import processes
+
+_MIN_SPARSE = 1 << 20
+_TIMEOUT = 3600.0
+_BATCH_SIZE = 200
+_DIG = 'for file; do fallocate --dig-holes -- "$file"; done'
+
+
+async def finish(work: Path, dig_holes: bool) -> Path:
+    """The only directory in `work`, written to the disk. Raises ResticError, OSError."""
+    entries = await asyncio.to_thread(lambda: [(one, one.lstat()) for one in work.iterdir()])
+    if len(entries) != 1 or not stat.S_ISDIR(entries[0][1].st_mode):
+        raise ResticError("this snapshot is no backup of a volume: it does not hold exactly one directory")
+    data = entries[0][0]
+    if dig_holes:
+        await _dig_holes(data)
+    done = await processes.run(["sync", "--file-system", str(data)], limit=_TIMEOUT)
+    if done.code:
+        raise ResticError(f"the restored files could not be written: {done.output}")
+    return data
+
+
+async def _dig_holes(data: Path) -> None:
+    """restic 0.14 writes holes as zeros. Where the file system cannot make holes, the zeros stay."""
+    files = await asyncio.to_thread(_large_files, data)
+    for start in range(0, len(files), _BATCH_SIZE):
+        batch = files[start : start + _BATCH_SIZE]
+        await processes.run(["sh", "-c", _DIG, "sh", *(path for path, _ in batch)], limit=_TIMEOUT)
+        for path, status in batch:
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def _large_files(data: Path) -> list[tuple[str, os.stat_result]]:
+    """Not those with capabilities, which any change of a file removes."""
+    found = []
+    for folder, _, names in os.walk(data):
+        for path in (os.path.join(folder, name) for name in names):
+            status = os.lstat(path)
+            is_large = stat.S_ISREG(status.st_mode) and status.st_size >= _MIN_SPARSE
+            if is_large and "security.capability" not in os.listxattr(path):
+                found.append((path, status))
+    return found
