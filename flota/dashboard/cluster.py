@@ -18,6 +18,7 @@ import grpc
 
 from flota.base.background import TaskGroup, lasting
 from flota.client.session import failure_of
+from flota.dashboard.storage import Storage, read_storage
 from flota.rpc.staleness import stale_reason
 from flota.v1.control_pb2 import (
     EventsRequest,
@@ -108,6 +109,7 @@ class Watched:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.tables = Tables()
+        self.storage = Storage()
         self.events: list[SwarmEvent] = []
         # Why the shown state may be old; empty while it is current.
         self.trouble = "not heard of the cluster yet"
@@ -160,7 +162,7 @@ class Watched:
     async def run(self) -> None:
         """Follow until cancelled."""
         async with TaskGroup() as group:
-            for each in (self._watch, self._look, self._listen):
+            for each in (self._watch, self._look, self._look_at_storage, self._listen):
                 group.create_task(lasting(functools.partial(self._again, each), f"dashboard: {each.__name__}"))
 
     async def _again(self, once: Callable[[], Any]) -> None:
@@ -253,6 +255,13 @@ class Watched:
             if changed:
                 self.touch()
             await asyncio.sleep(_LOOK_SECONDS * (1 + len(answer.nodes) // _MANY_NODES))
+
+    async def _look_at_storage(self) -> None:
+        while True:
+            if (storage := await read_storage(self.session)) != self.storage:
+                self.storage = storage
+                self.touch()
+            await asyncio.sleep(_LOOK_SECONDS * (2 + len(storage.homes) // _MANY_NODES))
 
     async def _listen(self) -> None:
         """Keep the recent events."""

@@ -16,6 +16,9 @@ from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, show
 from flota.dashboard.pictures import NodePicture, ServicePicture, summarize
+from flota.dashboard.storage import Storage
+from flota.specs.backup_status import state as backup_state
+from flota.specs.backup_status import trouble
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.task_states import is_wanted
@@ -43,6 +46,7 @@ async def overview(request: web.Request) -> web.StreamResponse:
         nodes = app[PICTURES].nodes(tables)
         return {
             "summary": summarize(services, nodes),
+            "storage": storage_alerts(app[CLUSTER].storage),
             "services": services,
             "nodes": nodes,
             "waiting": [cell for service in services for cell in service.cells if not cell.node],
@@ -54,6 +58,16 @@ async def overview(request: web.Request) -> web.StreamResponse:
         }
 
     return await show(request, "overview.html", make)
+
+
+def storage_alerts(storage: Storage) -> list[tuple[str, str, str]]:
+    """Link, name and trouble of copies that are behind, and of backups that have failed or are overdue."""
+    behind = (home.name for home in storage.homes if home.copy_trouble)
+    troubled = (one for one in storage.backups if trouble(one))
+    return [
+        *(("/resources/volumes", name, "copy behind") for name in behind),
+        *(("/resources/backups", one.volume or "The swarm", f"backup {backup_state(one)}") for one in troubled),
+    ]
 
 
 def is_small(nodes: list[NodePicture]) -> bool:
@@ -120,6 +134,9 @@ def tell(event: SwarmEvent) -> EventLine | None:
         return EventLine(
             _TONES.get(event.action, ""), name, text + (f" on {where}" if where else ""), f"/tasks/{event.id}", at
         )
+    if event.kind == "backup":
+        text = {"complete": "is backed up", "overdue": "has an overdue backup"}.get(event.action, "was not backed up")
+        return EventLine("ok" if event.action == "complete" else "bad", name, text, "/resources/backups", at)
     if event.kind not in ("service", "node"):
         return None
     link = f"/{event.kind}s/{name}"

@@ -1,4 +1,4 @@
-"""Secrets, configs, networks and volumes, and the services that use them. Contents of secrets are never read."""
+"""Secrets, configs and networks, and the services that use them. Contents of secrets are never read."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from flota.client.human import natural, seconds_of
-from flota.dashboard.cluster import Tables
+from flota.dashboard.cluster import Tables, Watched
 from flota.dashboard.pages import CLUSTER, show
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Service
@@ -18,7 +18,7 @@ from flota.v1.types_pb2 import Mount, PortConfig
 
 routes = web.RouteTableDef()
 
-KINDS = ("networks", "secrets", "configs", "volumes")
+KINDS = ("networks", "secrets", "configs")
 
 
 class Resource(NamedTuple):
@@ -37,17 +37,26 @@ async def first(request: web.Request) -> web.StreamResponse:
     raise web.HTTPSeeOther(f"/resources/{KINDS[0]}")
 
 
-@routes.get("/resources/{kind:networks|secrets|configs|volumes}")
+@routes.get("/resources/{kind:networks|secrets|configs}")
 async def resources(request: web.Request) -> web.StreamResponse:
     """All of one kind, and the services that use each."""
     kind = request.match_info["kind"]
 
     async def make() -> Mapping[str, Any]:
-        tables = request.app[CLUSTER].tables
-        found = {each: things(each, tables) for each in KINDS}
-        return {"kind": kind, "kinds": [(each, len(found[each])) for each in KINDS], "things": found[kind]}
+        cluster = request.app[CLUSTER]
+        return {"kind": kind, "kinds": tabs(cluster), "things": things(kind, cluster.tables)}
 
     return await show(request, "resources.html", make)
+
+
+def tabs(cluster: Watched) -> list[tuple[str, int]]:
+    """Each kind, and how many there are. Copies of volumes do not count."""
+    names = (volume.name for node in cluster.tables.nodes.values() for volume in node.description.volumes)
+    return [
+        *((kind, len(things(kind, cluster.tables))) for kind in KINDS),
+        ("volumes", sum(not name.endswith(".copy") for name in names)),
+        ("backups", len(cluster.storage.backups)),
+    ]
 
 
 def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
@@ -70,20 +79,7 @@ def things(kind: str, tables: Tables) -> list[Resource]:
     """All of one kind, by name."""
     users = used_by(tables.services.values(), kind)
     found: list[Resource] = []
-    if kind == "volumes":
-        for node in tables.nodes.values():
-            host = node.description.hostname or node.id[:12]
-            found += [
-                Resource(
-                    each.name,
-                    each.labels.get(NAMESPACE, ""),
-                    f"on {host}",
-                    seconds_of(each.created_at),
-                    users[each.name],
-                )
-                for each in node.description.volumes
-            ]
-    elif kind == "networks":
+    if kind == "networks":
         publishing = [each.spec.annotations.name for each in tables.services.values() if _is_published(each)]
         for network in tables.networks.values():
             if network.spec.ingress:

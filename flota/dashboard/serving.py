@@ -23,7 +23,7 @@ from flota.base.unused_memory import give_back_memory
 from flota.client.errors import ClientError
 from flota.client.human import capital
 from flota.client.session import failure_of
-from flota.dashboard import newest, nodes, notifications, overview, resources, services, shell, stacks, tailing
+from flota.dashboard import newest, nodes, notifications, overview, resources, services, shell, stacks, tailing, volumes
 from flota.dashboard.access import Visitors, is_right
 from flota.dashboard.actions import JOBS, Jobs, done
 from flota.dashboard.cluster import Watched
@@ -95,7 +95,7 @@ def make_app(
     app.router.add_get("/assets/{mark}/{name}", _asset)
     app.router.add_get("/enter/{word}", _enter)
     app.router.add_post("/leave", _leave)
-    for part in (overview, services, newest, stacks, nodes, notifications, resources, tailing, shell):
+    for part in (overview, services, newest, stacks, nodes, notifications, resources, volumes, tailing, shell):
         app.router.add_routes(part.routes)
     return app
 

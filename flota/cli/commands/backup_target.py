@@ -62,7 +62,7 @@ def _settings(function: F) -> F:
 @click.argument("name")
 @click.argument("url")
 @talks
-async def create(session: Session, name: str, **flags: Any) -> None:
+async def create(session: Session, /, name: str, **flags: Any) -> None:
     """Define a target. URL is /DIRECTORY, sftp://USER@HOST[:PORT]/DIRECTORY or s3:https://HOST/BUCKET[/PREFIX].
 
     Keep the password outside the swarm, too: no backup can be read without it.
@@ -77,7 +77,7 @@ async def create(session: Session, name: str, **flags: Any) -> None:
 @click.option("--url", metavar="URL", help="New location; existing backups are not moved.")
 @click.argument("name")
 @talks
-async def update(session: Session, name: str, **flags: Any) -> None:
+async def update(session: Session, /, name: str, **flags: Any) -> None:
     """Change a target. Existing backups keep the password that they were made with."""
     for stored in await _targets(session):
         if stored.name == name:

@@ -23,7 +23,8 @@ async def test_all_pages_show_what_there_is(site: Site) -> None:
     assert "Everything runs" in await site.get("/")
     paths = ("/services", "/services/web", "/services/web/logs", "/services/web/placement", "/nodes", "/nodes/w1",
              f"/tasks/{task}", f"/tasks/{task}/shell", "/resources/networks", "/resources/secrets",
-             "/resources/configs", "/resources/volumes", "/stacks", "/new-stack", "/services/web?range=6h")  # fmt: skip
+             "/resources/configs", "/resources/volumes", "/resources/backups", "/stacks", "/new-stack",
+             "/services/web?range=6h")  # fmt: skip
     for path in paths:
         text = await site.get(path)
         assert "</html>" in text

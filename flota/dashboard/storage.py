@@ -1,0 +1,48 @@
+"""The cluster's homes of volumes and its backups. The Watch stream lacks them, so the dashboard asks regularly."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+import grpc
+from google.protobuf.empty_pb2 import Empty
+
+from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.volume_copies_pb2 import ListHomesRequest
+from flota.v1.volume_copies_pb2_grpc import VolumeCopiesStub
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+
+_CALL_SECONDS = 10.0
+
+
+@dataclass(frozen=True)
+class Storage:
+    """One answer of the leader."""
+
+    homes: list[VolumeHome] = field(default_factory=list)
+    backups: list[BackupStatus] = field(default_factory=list)
+    targets: list[BackupTarget] = field(default_factory=list)
+
+
+async def read_storage(session: Session) -> Storage:
+    """Empty under a leader of an older release. Raises gRPC's error."""
+    copies: Any = VolumeCopiesStub(session.channel)
+    return Storage(
+        await _listed(copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
+        await _listed(session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS), "statuses"),
+        await _listed(session.backups.ListBackupTargets(Empty(), timeout=_CALL_SECONDS), "targets"),
+    )
+
+
+async def _listed(call: Awaitable[Any], name: str) -> list[Any]:
+    try:
+        return list(getattr(await call, name))
+    except grpc.aio.AioRpcError as error:
+        if error.code() != grpc.StatusCode.UNIMPLEMENTED:
+            raise
+        return []

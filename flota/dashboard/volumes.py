@@ -1,0 +1,202 @@
+"""Volumes with their homes, copies and moves; backups and their targets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from aiohttp import web
+
+from flota.client.human import natural, seconds_of
+from flota.dashboard.actions import JOBS, Job, done
+from flota.dashboard.charts import size
+from flota.dashboard.cluster import Watched
+from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.dashboard.resources import tabs, used_by
+from flota.specs.backup_status import state, subject
+from flota.stacks.translation.names import NAMESPACE
+from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupStatus
+from flota.v1.objects_pb2 import VolumeHome, VolumeMove
+from flota.v1.types_pb2 import NodeState, Volume
+
+routes = web.RouteTableDef()
+
+_BACKUP_TONES = {"failed": "bad", "overdue": "bad", "running": "busy", "ok": "ok", "planned": "off"}
+_MOVING = (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
+_SHOWN_SNAPSHOTS = 200
+_REFUSAL_SECONDS = 1.0
+
+
+class BackupRow(NamedTuple):
+    """The backups of one volume to one target."""
+
+    status: BackupStatus
+    node: str
+    tone: str
+    words: str
+
+
+class VolumeRow(NamedTuple):
+    """A volume on one node. `copies` are hostnames, each with the time of its state."""
+
+    name: str
+    stack: str
+    node: str
+    is_home: bool
+    tone: str
+    words: str
+    note: str
+    copies: list[tuple[str, float]]
+    backups: list[BackupRow]
+    users: list[str]
+
+
+@routes.get("/resources/volumes")
+async def volumes(request: web.Request) -> web.StreamResponse:
+    """All volumes of all nodes."""
+    cluster = request.app[CLUSTER]
+
+    async def make() -> Mapping[str, Any]:
+        return {"kind": "volumes", "kinds": tabs(cluster), "volumes": volume_rows(cluster)}
+
+    return await show(request, "volumes.html", make)
+
+
+@routes.get("/resources/backups")
+async def backups(request: web.Request) -> web.StreamResponse:
+    """How the backups stand, and their targets."""
+    cluster = request.app[CLUSTER]
+
+    async def make() -> Mapping[str, Any]:
+        rows = [_backup_row(status, cluster) for status in cluster.storage.backups]
+        return {"kind": "backups", "kinds": tabs(cluster), "backups": rows, "targets": cluster.storage.targets}
+
+    return await show(request, "backups.html", make)
+
+
+@routes.get("/resources/backups/{id}")
+async def snapshots(request: web.Request) -> web.StreamResponse:
+    """What the target has of one volume, the newest first. Not live: each look opens the repository."""
+    status = _find(request)
+
+    async def make() -> Mapping[str, Any]:
+        found = (await session_of(request).backups.ListBackups(_location(status))).snapshots
+        return {"status": status, "snapshots": found[::-1][:_SHOWN_SNAPSHOTS], "count": len(found)}
+
+    return await show(request, "snapshots.html", make, live=False)
+
+
+@routes.post("/resources/backups/{id}")
+async def back_up(request: web.Request) -> web.StreamResponse:
+    """Begin a backup; its row shows the outcome."""
+    status, session, jobs = _find(request), session_of(request), request.app[JOBS]
+    key = f"backup {status.id}"
+    if status.running or ((job := jobs.of(key)) is not None and job.running):
+        return await done(request, f"A backup of {subject(status)} is running already")
+
+    async def work(job: Job) -> None:
+        await session.backups.BackUp(BackUpRequest(location=_location(status)))
+
+    jobs.start(key, work, request.app[CLUSTER].touch)
+    # A refusal, such as that of a viewer, comes at once and leaves nothing in the status.
+    if (job := jobs.of(key)) is not None and job.task is not None:
+        await asyncio.wait([job.task], timeout=_REFUSAL_SECONDS)
+        if job.lines and job.lines[-1][0] == "bad":
+            return await done(request, job.lines[-1][1], tone="bad")
+    return await done(request, f"The backup of {subject(status)} has begun")
+
+
+def _find(request: web.Request) -> BackupStatus:
+    for status in request.app[CLUSTER].storage.backups:
+        if status.id == request.match_info["id"]:
+            return status
+    raise web.HTTPNotFound(text="There is no such backup.")
+
+
+def _location(status: BackupStatus) -> BackupLocation:
+    return BackupLocation(target=status.target, volume=status.volume, node_id=status.only_node_id)
+
+
+def _hostname(node_id: str, cluster: Watched) -> str:
+    node = cluster.tables.nodes.get(node_id)
+    return (node.description.hostname if node is not None else "") or node_id[:12]
+
+
+def _backup_row(status: BackupStatus, cluster: Watched) -> BackupRow:
+    words = "running" if status.running else state(status)
+    return BackupRow(status, _hostname(status.only_node_id, cluster), _BACKUP_TONES[words], words)
+
+
+def volume_rows(cluster: Watched) -> list[VolumeRow]:
+    """By name. A copy is shown with its volume; a home is shown even when its node is gone."""
+    users = used_by(cluster.tables.services.values(), "volumes")
+    statuses: defaultdict[str, list[BackupStatus]] = defaultdict(list)
+    for status in cluster.storage.backups:
+        statuses[status.volume].append(status)
+    homes = {(home.name, home.node_id): home for home in cluster.storage.homes}
+    with_home = {name for name, _ in homes}
+    rows = []
+    for (name, node_id), volume in _placed(cluster).items():
+        home = homes.get((name, node_id))
+        is_stray = home is None and name in with_home
+        tone, words, note = ("off", "not the home", "") if is_stray else _condition(node_id, home, volume, cluster)
+        own = [one for one in statuses[name] if one.only_node_id == node_id or not (one.only_node_id or is_stray)]
+        rows.append(
+            VolumeRow(
+                name,
+                volume.labels.get(NAMESPACE, ""),
+                home.hostname if home is not None else _hostname(node_id, cluster),
+                home is not None,
+                tone,
+                words,
+                note,
+                [(copy.hostname, seconds_of(copy.taken_at)) for copy in home.copies] if home is not None else [],
+                [_backup_row(status, cluster) for status in own],
+                [] if is_stray else sorted({*users[name], *_writers(home, cluster)}),
+            )
+        )
+    return sorted(rows, key=lambda row: (natural(row.name), not row.is_home, natural(row.node)))
+
+
+def _writers(home: VolumeHome | None, cluster: Watched) -> Iterator[str]:
+    """Their specs may name the volume by a template."""
+    if home is not None:
+        for task in cluster.tables.on_node.get(home.node_id, {}).values():
+            if task.service_annotations.name in home.writers and task.service_id in cluster.tables.services:
+                yield task.service_annotations.name
+
+
+def _placed(cluster: Watched) -> dict[tuple[str, str], Volume]:
+    nodes = cluster.tables.nodes
+    placed = {(volume.name, node.id): volume for node in nodes.values() for volume in node.description.volumes}
+    for home in cluster.storage.homes:
+        if home.node_id not in nodes:
+            placed[home.name, home.node_id] = Volume()
+        receivers = [home.move.target_id] if home.move.phase in _MOVING else []
+        for node_id in (*receivers, *(copy.node_id for copy in home.copies)):
+            placed.pop((f"{home.name}.copy", node_id), None)
+    return placed
+
+
+def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: Watched) -> tuple[str, str, str]:
+    """Tone, a few words, and a longer note."""
+    node = cluster.tables.nodes.get(node_id)
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
+        advice = f"flota volume promote {home.name} goes on from a copy" if home is not None and home.copies else ""
+        return "bad", "node removed" if node is None else "node down", advice
+    if volume.trouble:
+        return "bad", "unusable", volume.trouble
+    if home is None:
+        return "ok", "ready", volume.options.get("type", "")
+    move, target = home.move, _hostname(home.move.target_id, cluster)
+    if move.phase in _MOVING:
+        step = "copying while its tasks run" if move.phase == VolumeMove.PHASE_COPYING else "copying the rest"
+        return "busy", f"moving to {target}", f"{size(move.size_bytes)}, {step}"
+    if home.copy_trouble:
+        return "bad", "copy behind", home.copy_trouble
+    if move.phase == VolumeMove.PHASE_FAILED and move.source_id == node_id:
+        return "bad", "move failed", move.error
+    has_moved = move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE) and move.target_id == node_id
+    return "ok", "ready", f"moved from {_hostname(move.source_id, cluster)}" if has_moved else ""

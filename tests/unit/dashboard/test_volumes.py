@@ -1,0 +1,44 @@
+"""What the dashboard says of homes, copies, moves and backups."""
+
+from flota.dashboard.cluster import Watched
+from flota.dashboard.overview import storage_alerts
+from flota.dashboard.storage import Storage
+from flota.dashboard.volumes import volume_rows
+from flota.v1.backups_pb2 import BackupStatus
+from flota.v1.objects_pb2 import Node, VolumeHome, VolumeMove
+from flota.v1.types_pb2 import NodeState
+
+
+def watched(volumes: dict[str, list[str]], storage: Storage) -> Watched:
+    cluster = Watched(None)
+    cluster.storage = storage
+    for host, names in volumes.items():
+        description = {"hostname": host, "volumes": [{"name": name} for name in names]}
+        cluster.tables.put("node", Node(id=host, description=description, status={"state": NodeState.NODE_STATE_READY}))
+    return cluster
+
+
+def home(name: str, host: str, **fields: object) -> VolumeHome:
+    return VolumeHome(name=name, node_id=host, hostname=host, **fields)
+
+
+def test_a_volume_has_one_row_with_its_copies_move_and_backups() -> None:
+    copies = [{"node_id": "w2", "hostname": "w2", "taken_at": {"seconds": 100}}]
+    move = VolumeMove(phase=VolumeMove.PHASE_COPYING, source_id="w1", target_id="w2")
+    homes = [home("db", "w1", copies=copies), home("files", "w1", move=move), home("lost", "w9", copies=copies)]
+    storage = Storage(homes, [BackupStatus(volume="db", target="nas", error="no room")])
+    nodes = {"w1": ["db", "files"], "w2": ["db", "db.copy", "files.copy", "lost.copy"]}
+    rows = volume_rows(watched(nodes, storage))
+    assert [(row.name, row.node, row.words, row.copies, [one.words for one in row.backups]) for row in rows] == [
+        ("db", "w1", "ready", [("w2", 100)], ["failed"]),
+        ("db", "w2", "not the home", [], []),
+        ("files", "w1", "moving to w2", [], []),
+        ("lost", "w9", "node removed", [("w2", 100)], []),
+    ]
+    assert "flota volume promote lost" in rows[-1].note
+
+
+def test_the_overview_names_what_is_behind() -> None:
+    homes = [home("db", "w1", copy_trouble="w2 is down"), home("fine", "w1")]
+    storage = Storage(homes, [BackupStatus(target="nas", overdue=True), BackupStatus(volume="fine", target="nas")])
+    assert [alert[1:] for alert in storage_alerts(storage)] == [("db", "copy behind"), ("The swarm", "backup overdue")]
