@@ -236,7 +236,7 @@ def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[
     m1.flota("service", "create", "--name", "db", *flags, "postgres:real")
 
     def inside(script: str) -> str:
-        return m1.flota("service", "exec", "db", "sh", "-c", script).strip()
+        return m1.flota("exec", "db", "sh", "-c", script).strip()
 
     def sql(query: str) -> str:
         return inside(f"psql -U postgres -Atc '{query}'")
