@@ -12,7 +12,6 @@ from google.protobuf.empty_pb2 import Empty
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.volume_copies_pb2 import ListHomesRequest
-from flota.v1.volume_copies_pb2_grpc import VolumeCopiesStub
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -31,9 +30,8 @@ class Storage:
 
 async def read_storage(session: Session) -> Storage:
     """Empty under a leader of an older release. Raises gRPC's error."""
-    copies: Any = VolumeCopiesStub(session.channel)
     return Storage(
-        await _listed(copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
+        await _listed(session.volume_copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
         await _listed(session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS), "statuses"),
         await _listed(session.backups.ListBackupTargets(Empty(), timeout=_CALL_SECONDS), "targets"),
     )

@@ -22,7 +22,18 @@ from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")
-KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "notifier", "volume_home", "backup_status")
+KINDS = (
+    "service",
+    "task",
+    "node",
+    "network",
+    "secret",
+    "config",
+    "cluster",
+    "notifier",
+    "volume_home",
+    "backup_status",
+)
 # What the command line keeps for itself in configs is no news.
 _RECORD = "flota.stack.record"
 _STACK = "com.docker.stack.namespace"

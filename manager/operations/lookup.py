@@ -89,7 +89,9 @@ def _answers_to(thing: StoreObject) -> set[str]:
     if isinstance(thing, Task):
         # A name in a filter of tasks may be the service's, or service.slot.
         names |= {thing.service_annotations.name, f"{thing.service_annotations.name}.{thing.slot or thing.node_id}"}
-    elif not isinstance(thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject):
+    elif not isinstance(
+        thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject
+    ):
         names.add(thing.spec.annotations.name)
     return names - {""}
 

@@ -179,7 +179,10 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         known = (one for one in self._store.backup_statuses if one.volume == location.volume)
         ids = [status.node_id for status in known if status.target == target.name]
         ids += [node.id for node in self._store.nodes.by("volume", location.volume)]
-        nodes: list[Node] = [*filter(None, map(self._store.nodes.get, [*ids, self._jobs.own_node_id])), *self._store.nodes]
+        nodes: list[Node] = [
+            *filter(None, map(self._store.nodes.get, [*ids, self._jobs.own_node_id])),
+            *self._store.nodes,
+        ]
         # A volume that is restored on a drained node could not be used.
         return min(
             nodes,

@@ -57,6 +57,22 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.host }} has expired"
 
+  - name: flota-backups
+    rules:
+      - alert: BackupFailed
+        expr: flota_backup_failed == 1 and on (instance) swarm_manager_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ or $labels.volume `the swarm` }} to {{ $labels.target }} has failed"
+          description: "flota volume backup ls says why."
+      - alert: BackupOverdue
+        expr: flota_backup_overdue == 1 and on (instance) swarm_manager_leader == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The backup of {{ or $labels.volume `the swarm` }} to {{ $labels.target }} is overdue"
+          description: "flota volume backup ls says when the last one was made."
+
   - name: flota-nodes
     rules:
       - alert: NodeDown

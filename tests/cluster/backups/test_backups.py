@@ -16,7 +16,7 @@ from tests.cluster.backups.servers import PASSWORD, S3_KEYS, target
 from tests.cluster.dashboard.scene import chromium, dashboard, visit
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
-from tests.needs import CACHE, lacking
+from tests.storm import image
 
 pytestmark = [pytest.mark.needs("restic"), pytest.mark.xdist_group("backups")]
 QUICK = ("--update-monitor", "100ms", "--stop-grace-period", "0s")
@@ -225,25 +225,23 @@ def test_a_new_leader_makes_up_for_an_interrupted_backup(make_lab: Callable[...,
 
 @pytest.mark.soak
 def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
-    if not (image := CACHE / "debian-image.tar").exists():
-        lacking("an image of PostgreSQL")
-    lab = make_lab(1, 1, load=[image], heartbeat=2.0)
+    lab = make_lab(1, 1, load=[image.archive()], heartbeat=2.0)
     m1 = lab.nodes["m1"]
     target(m1, "nas", str(tmp_path))
-    flags = ("--env", "POSTGRES_PASSWORD=x", "--mount", "source=pg,target=/var/lib/postgresql/data")
-    plan = "to=nas,pause=30s,before=pg_dumpall -U postgres -f $PGDATA/dump.sql,after=rm $PGDATA/dump.sql"
-    flags += ("--backup", plan, "--constraint", "node.hostname==w1")
-    m1.flota("service", "create", "--name", "db", *flags, "postgres:real")
-
-    def inside(script: str) -> str:
-        return m1.flota("exec", "db", "sh", "-c", script).strip()
+    plan = "to=nas,pause=30s,before=psql -U postgres -c 'table history' -o /data/dump,after=rm /data/dump"
+    flags = ("--mount", "source=pg,target=/data", "--backup", plan, "--constraint", "node.hostname==w1")
+    start = "[ -d /data/pg ] || initdb -N -U postgres /data/pg; exec postgres -D /data/pg"
+    m1.flota("service", "create", "--name", "db", *QUICK, *flags, "storm/postgres:latest", "sh", "-c", start)
 
     def sql(query: str) -> str:
-        return inside(f"psql -U postgres -Atc '{query}'")
+        return m1.flota("exec", "db", "psql", "-U", "postgres", "-Atc", query, check=False).strip()
 
-    inside("pgbench -U postgres -iq -s 2; (pgbench -U postgres -n -R 50 -T 600 >/dev/null 2>&1 &)")
-    inside("(while psql -U postgres -c checkpoint; do sleep 0.3; done >/dev/null 2>&1 &)")
-    before = wait_until(lambda: int(sql("select count(*) from pgbench_history")), "transactions")
+    wait_until(lambda: sql("select 1") == "1", "the database", limit=180, step=0.5)
+    sql("create table accounts as select id, 0 balance from generate_series(1, 50000) id; create table history (n int)")
+    change = "update accounts set balance = balance + 1 where id = 1 + txid_current() * 7919 % 50000"
+    load = f"psql -U postgres -c '{change}; insert into history values (1)' -c checkpoint"
+    m1.flota("exec", "db", "sh", "-c", f"(while {load}; do :; done >/dev/null 2>&1 &)")
+    before = wait_until(lambda: int(sql("select count(*) from history")), "transactions")
     m1.flota("volume", "backup", "create", "pg")
     lab.kill("w1")
     wait_until(lambda: "Down" in m1.flota("node", "ls"), "the node's loss", step=0.5)
@@ -251,10 +249,10 @@ def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[
     m1.flota("node", "rm", "--force", "w1")
     m1.flota("service", "update", "--detach", "--constraint-rm", "node.hostname==w1", "db")
     m1.flota("volume", "backup", "restore", "pg")
-    wait_until(lambda: "1/1" in m1.flota("service", "ls"), "the database", limit=180, step=0.5)
-    assert int(sql("select count(*) from pgbench_history")) >= before
-    assert sql("select sum(abalance) from pgbench_accounts") == sql("select sum(delta) from pgbench_history")
-    inside("grep -q pgbench_accounts $PGDATA/dump.sql")
+    wait_until(lambda: sql("select 1") == "1", "the database", limit=180, step=0.5)
+    assert int(sql("select count(*) from history")) >= before
+    assert sql("select sum(balance) from accounts") == sql("select count(*) from history")
+    assert "row" in (data_of(m1, "pg") / "dump").read_text()
 
 
 @pytest.mark.soak
