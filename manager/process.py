@@ -37,6 +37,9 @@ from flota.manager.controllers.copies.nodes import CalledNodes
 from flota.manager.controllers.copies.service import VolumeCopies
 from flota.manager.controllers.features import Features
 from flota.manager.controllers.leases import WriterLeases
+from flota.manager.controllers.moves.loop import Moves
+from flota.manager.controllers.moves.nodes import CalledTransferNodes
+from flota.manager.controllers.moves.service import VolumeMoves
 from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.sleeping import SleepingServices
@@ -85,6 +88,7 @@ from flota.v1.control_pb2 import CreateBackupRequest
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import ManagerConfig
 from flota.v1.types_pb2 import Peer
+from flota.v1.volume_transfers_pb2_grpc import add_VolumeMovesServicer_to_server
 
 _log = structlog.get_logger("manager")
 # Calls that are answered when the process is told to stop get this long.
@@ -146,6 +150,8 @@ class Manager:
         )
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)
         self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file)
+        transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
+        self._moves = Moves(self.store, clock, transfers, rng)
         self._here = ManagerHere()
         self._store_metrics, self._raft_metrics = StoreMetrics(self.store), RaftMetrics()
         identity = self._identity
@@ -240,6 +246,7 @@ class Manager:
         users_pb2_grpc.add_UsersServicer_to_server(Users(self.store, note=self._audit.note), server)
         disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self._node_calls), server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
+        add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)
         checks_pb2_grpc.add_NetworkChecksServicer_to_server(NetworkCheckCalls(self.store, self._node_calls), server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(UpgradeCalls(self.store, self._node_calls), server)
 
@@ -324,6 +331,7 @@ class Manager:
             self._log_broker,
             self._node_calls,
             ImageKeeper(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),
+            self._moves,
             self._control,
             self._audit,
             StackController(self._operations, self._control.warnings),

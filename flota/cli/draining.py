@@ -6,7 +6,7 @@ One Watch stream of the node's tasks and the services' new ones; Ctrl-C ends the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 import click
@@ -18,16 +18,67 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.v1.objects_pb2 import Node, Task
 
+# Seconds between looks at the moves of volumes.
+_POLL = 0.5
+
 
 async def wait_until_empty(session: Session, node: Node, limit: float | None) -> None:
-    """Return when no task runs on the node. Raises CommandFailed after `limit` seconds, with what is left."""
+    """Return when no task runs on the node, and no volume is leaving. Raises CommandFailed after `limit` seconds."""
     left: dict[str, Task] = {}
+    volumes: dict[str, str] = {}
     try:
         async with asyncio.timeout(limit):
-            await until_true(lambda hear: _read(session, node, left, hear))
+            await _with_volumes(session, node, volumes, until_true(lambda hear: _read(session, node, left, hear)))
     except TimeoutError:
-        raise CommandFailed(f"not drained within {limit:g} s: {await _why(session, left)}") from None
+        why = [*([await _why(session, left)] if left else ()), *volumes.values()]
+        raise CommandFailed(f"not drained within {limit:g} s: {'; '.join(why)}") from None
     click.echo(f"Node {node.description.hostname or node.id} runs no tasks.")
+
+
+async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[None]) -> None:
+    """Wait for `emptying`, and for the volumes that leave the node; `shown` has a line for each that has not."""
+    waiting = asyncio.ensure_future(emptying)
+    try:
+        while True:
+            await asyncio.wait([waiting], timeout=_POLL)
+            was_empty = waiting.done()
+            if was_empty:
+                waiting.result()
+            lines, is_busy = await _volumes(session, node)
+            for name, line in lines.items():
+                if shown.get(name) != line:
+                    click.echo(line)
+            shown.clear()
+            shown.update(lines)
+            if was_empty and not is_busy:
+                return
+            await asyncio.sleep(_POLL if was_empty else 0)
+    finally:
+        waiting.cancel()
+
+
+async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
+    """A line for each volume that has yet to leave, and whether any of them can."""
+    import grpc
+
+    from flota.cli.moving import activity
+    from flota.v1.volume_moves import is_unfinished
+    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
+
+    try:
+        answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest(leaving_node_id=node.id))
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE):
+            raise
+        # An older release moves none; without a leader it is not known.
+        return {}, error.code() == grpc.StatusCode.UNAVAILABLE
+    lines, is_busy = {}, False
+    for status in answer.moves:
+        names, move = ", ".join(status.volumes), status.move
+        told = activity(status) if is_unfinished(move) or status.waits_for else f"cannot move: {move.error}"
+        lines[names] = f"volume {names}: {told}"
+        is_busy |= bool(move.target_id or status.waits_for)
+    return lines, is_busy
 
 
 async def _read(session: Session, node: Node, left: dict[str, Task], hear: Callable[[], None]) -> bool:

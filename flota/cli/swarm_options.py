@@ -135,6 +135,9 @@ def cluster_options(function: F) -> F:
             help="Address that one healthy node holds; can be repeated, replaces the current ones; '' = none.",
         ),
         click.option(
+            "--volume-move-bwlimit", metavar="SIZE", help="Bytes a second for each move of a volume; 0 = no limit (0)."
+        ),
+        click.option(
             "--volume-on-loss",
             metavar="wait|empty",
             help="Default of mounts: a task cut off from its volume waits, or starts without its data (wait).",
@@ -162,7 +165,7 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
     """Set the fields whose flags were given. Raises BadFlag."""
     from flota.cli.service.scalars import choice, read_flag
     from flota.specs.syntax.lost_after import parse_lost_after
-    from flota.specs.syntax.units import duration_message, parse_duration
+    from flota.specs.syntax.units import duration_message, parse_duration, parse_size
     from flota.specs.words import words
     from flota.v1.types_pb2 import OnLoss, PlacementStrategy, RebalancePolicy
 
@@ -187,6 +190,8 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
         spec.ClearField("lost_after")
         if (lost_after := read_flag("lost_after", parse_lost_after, flags["lost_after"])) is not None:
             spec.lost_after.CopyFrom(lost_after)
+    if flags.get("volume_move_bwlimit") is not None:
+        spec.volume_move_rate = read_flag("volume_move_bwlimit", parse_size, flags["volume_move_bwlimit"])
     if flags.get("volume_on_loss") is not None:
         spec.volume_on_loss = read_flag("volume_on_loss", choice(words(OnLoss)), flags["volume_on_loss"])
     if flags.get("rebalance") is not None:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from flota.v1.upgrades_pb2_grpc import NodeUpgradesAsyncStub
     from flota.v1.users_pb2_grpc import UsersAsyncStub
     from flota.v1.volume_copies_pb2_grpc import VolumeCopiesAsyncStub
+    from flota.v1.volume_transfers_pb2_grpc import VolumeMovesAsyncStub
     from flota.v1.volumes_pb2_grpc import NodeVolumesAsyncStub
 
 # The same as flota.rpc.channels.DEFAULT_HOST; importing that would import gRPC.
@@ -162,6 +163,13 @@ class Session:
         from flota.v1.volumes_pb2_grpc import NodeVolumesStub
 
         return NodeVolumesStub(self.channel)
+
+    @functools.cached_property
+    def moves(self) -> VolumeMovesAsyncStub:
+        """Moves of volumes."""
+        from flota.v1.volume_transfers_pb2_grpc import VolumeMovesStub
+
+        return VolumeMovesStub(self.channel)
 
     @functools.cached_property
     def volume_copies(self) -> VolumeCopiesAsyncStub:

@@ -148,6 +148,7 @@ def socket_server(node: Node) -> grpc.aio.Server:
                     "NodeUpgrades",
                     "NodeVolumes",
                     "VolumeCopies",
+                    "VolumeMoves",
                     "Users",
                     "Audit",
                 ),

@@ -8,6 +8,7 @@ from typing import Protocol
 from flota.specs.convergence import Convergence, Progress
 from flota.specs.service_tasks import is_idle
 from flota.specs.syntax.units import NANO, format_duration
+from flota.v1.volume_moves import MOVES_TO
 
 # A global service without any task after this time has no suitable node.
 _NO_NODE_SECONDS = 3.0
@@ -99,7 +100,9 @@ class Stability:
 
     def _check_stalled(self, left: list[tuple[Convergence, Progress]], now: float) -> None:
         picture = [(each.service.id, [(line.place, line.state) for line in progress.lines]) for each, progress in left]
-        if picture != self._picture or not left:
+        # Copying a volume takes as long as it takes; a move that fails changes the note.
+        copies = any(MOVES_TO in line.note for _, progress in left for line in progress.lines)
+        if picture != self._picture or not left or copies:
             self._picture, self._moved = picture, now
         self._pause = max((each.pause for each, _ in left), default=0.0)
         if self._stall_timeout is not None and left and now - self._moved >= self._stall_timeout + self._pause:

@@ -69,6 +69,8 @@ class ClusterCalls(ControlBase):
                     tx.check_level("--lost-after", 4)
                 if request.spec.volume_on_loss:
                     tx.check_level("--volume-on-loss", 4)
+                if request.spec.volume_move_rate:
+                    tx.check_level("--volume-move-bwlimit", 4)
                 if request.spec.trusted_proxies:
                     tx.check_level("a trusted proxy", 4)
                 if request.spec.acme.eab_secret or request.spec.acme.profile:

@@ -192,6 +192,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         task = term.own_task(current_caller().node_id, request.session_id, request.task_id)
         return GetRegistryAuthResponse(registry_auth=await self._helpers.credentials(task.spec.container.image))
 
+    async def registry_auth(self, image: str) -> str:
+        """Fresh credentials for an image's registry; empty without a helper. Raises Unavailable."""
+        return await self._helpers.credentials(image)
+
     async def GetImageHolders(self, request: GetImageHoldersRequest, context: Any) -> GetImageHoldersResponse:
         """Raises Unavailable, Unsupported (an older release could run the swarm again, which knows no images by ids).
 

@@ -28,6 +28,7 @@ from flota.manager.dispatcher.presence import RESTART_WITHIN, Presence
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.status import StatusWriter, Update
+from flota.manager.scheduler.homes import mounting
 from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.rpc.auth.callers import Caller
@@ -253,7 +254,14 @@ class Term:
     def _images_of(self, node_id: str) -> set[str]:
         """What the images of a node's tasks are called: by digest, if there is one, else by name and tag."""
         found = {self.images.keeping[node_id]} if node_id in self.images.keeping else set()
-        for task in self._store.tasks.by("node", node_id):
+        tasks = [*self._store.tasks.by("node", node_id)]
+        for home in self._store.volume_homes.by("target", node_id):
+            # They come with their volume; those of an update have no node yet.
+            services = {task.service_id for task in mounting(home.name, self._store.tasks.by("node", home.node_id))}
+            services.update(service.id for service in map(self._store.services.by_name, home.writers) if service)
+            services.update(service.id for service in self._store.services.by("volume", home.name))
+            tasks += [task for id in services for task in self._store.tasks.by("service", id)]
+        for task in tasks:
             with suppress(ValueError):
                 name = ImageReference.parse(task.spec.container.image).tagged()
                 found.add(name.digest or str(name))

@@ -6,7 +6,7 @@ from flota.manager.availability import availability
 from flota.manager.orchestrator.lost_nodes import is_away
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
-from flota.manager.scheduler.homes import bindings
+from flota.manager.scheduler.homes import binding_homes, bindings
 from flota.manager.store import ReadTables
 from flota.specs import volume_writers
 from flota.specs.constraints import affinities_of, node_fits
@@ -14,6 +14,7 @@ from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy
+from flota.v1.volume_moves import outlasts_drain
 
 
 def is_draining(node: Node | None) -> bool:
@@ -52,6 +53,24 @@ def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:
     return starts_first(service) or any(_may_run(task, node, other, tables) for other in _other_nodes(node, tables))
 
 
+def leaves_with_its_volume(task: Task, tables: ReadTables) -> bool:
+    """Whether a task that has to leave its node runs on until controllers/moves takes it along with its volume.
+
+    Not if no other node may run it, as above; nor when the machine shuts down: then it waits for its return.
+    """
+    node = tables.nodes.get(task.node_id) if task.spec.container.mounts else None
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN or node.description.shutting_down:
+        return False
+    here = [home for home in binding_homes(task, tables) if home.node_id == node.id]
+    if not is_draining(node):
+        # A volume does not follow those that only read it.
+        here = [home for home in here if task.service_annotations.name in home.writers]
+    if not here or task.HasField("job_iteration"):
+        return False
+    others = _other_nodes(node, tables)
+    return any(map(outlasts_drain, here)) or any(_suits(task, other, tables) for other in others)
+
+
 def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
     """Silent ones too: their silence must not end a task that waits for a place on them."""
     return (
@@ -65,6 +84,15 @@ def _other_nodes(node: Node, tables: ReadTables) -> Iterator[Node]:
 
 def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
     """Whether `other` could take the task from `node`, given resources."""
+    if not _suits(task, other, tables) or any(other.id not in one.node_ids for one in bindings(task, tables)):
+        return False
+    bound = followed_volumes(task)
+    here, there = ({volume.name for volume in one.description.volumes} for one in (node, other))
+    return all(name in there or name not in here for name in bound)
+
+
+def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
+    """Likewise, given its volumes too."""
     placement = task.spec.placement
     if not node_fits(placement.constraints, other):
         return False
@@ -75,11 +103,7 @@ def _may_run(task: Task, node: Node, other: Node, tables: ReadTables) -> bool:
         siblings = (one for one in tables.tasks.by("node", other.id) if one.service_id == task.service_id)
         if sum(serves(one) and one.slot != task.slot for one in siblings) >= most:
             return False
-    if any(other.id not in binding.node_ids for binding in bindings(task, tables)):
-        return False
-    bound = followed_volumes(task)
-    here, there = ({volume.name for volume in one.description.volumes} for one in (node, other))
-    return all(name in there or name not in here for name in bound)
+    return True
 
 
 def _is_one_per_node(task: Task) -> bool:

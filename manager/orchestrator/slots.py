@@ -14,7 +14,7 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator import lost_nodes
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
-from flota.manager.orchestrator.leaving import is_moved
+from flota.manager.orchestrator.leaving import is_moved, leaves_with_its_volume
 from flota.manager.orchestrator.own_spec import version_for
 from flota.manager.orchestrator.restart import (
     may_start_at,
@@ -175,7 +175,10 @@ def end_trials(service: Service, slot: Slot, world: World, decision: Decision) -
 
 def has_ended(task: Task, world: World) -> bool:
     """Whether a wanted task needs a successor: it stopped, or it cannot stay where it is."""
-    return is_terminal(task) or bool(task.evicted or (task.node_id and must_leave(world.node(task.node_id))))
+    if is_terminal(task):
+        return True
+    leaves = task.evicted or (task.node_id and must_leave(world.node(task.node_id)))
+    return bool(leaves) and not leaves_with_its_volume(task, world.tables)
 
 
 def _awaited_until(service: Service, task: Task, world: World) -> float:

@@ -19,12 +19,14 @@ from flota.manager.orchestrator.started import ran_since
 from flota.manager.orchestrator.tasks import is_heard, serves
 from flota.manager.orchestrator.update_plan import Plan
 from flota.manager.orchestrator.update_status import is_paused, is_under_way
+from flota.manager.scheduler.homes import homes_of
 from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.service_tasks import has_done_its_work, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Service, Task, VolumeMove
 from flota.v1.task_states import is_set_aside, is_terminal, short_name
 from flota.v1.types_pb2 import TaskState
+from flota.v1.volume_moves import is_moving
 
 # Seconds after an election in which no deadline passes: the nodes have yet to report what happened without a leader.
 NEW_LEADER_GRACE = 15.0
@@ -113,6 +115,12 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         if old is not None and not is_terminal(old):
             limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
     since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
+    for home in homes_of(task, world.tables):
+        # Nor the time that its volume takes to move.
+        if is_moving(home):
+            since = world.now
+        elif home.move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE):
+            since = max(since, seconds(home.move.since))
     return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
 
 

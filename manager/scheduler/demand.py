@@ -30,6 +30,9 @@ class Binding:
     # Empty if its home answers, and has lost it.
     node_ids: tuple[str, ...]
     hostnames: tuple[str, ...]
+    # The hostname of the node to which it is being moved; while it is `held`, the task gets no node at all.
+    moves_to: str = ""
+    held: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +63,8 @@ class Demand:
     devices: tuple[str, ...] = ()
     # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.
     despite_pressure: bool = False
+    # Its volume has yet to leave the drained node that is asked about.
+    despite_drain: bool = False
     # Unsteady nodes, if the task is to take the place of one that still runs.
     avoided: frozenset[str] = frozenset()
 

@@ -17,6 +17,7 @@ from flota.specs.limits import ALL_OF_NODE
 from flota.v1.objects_pb2 import Task
 from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState
+from flota.v1.volume_moves import MOVES_TO
 
 MIB = 1 << 20
 _SHORT = {
@@ -55,6 +56,9 @@ def _below_max_replicas(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
 
 
 def _takes_tasks(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
+    if demand.despite_drain:
+        is_up = info.node.status.state == NodeState.NODE_STATE_READY and not info.node.description.shutting_down
+        return is_up and info.id not in nodes.set_aside
     return (info.available if demand.despite_pressure else info.ready) and info.id not in nodes.set_aside
 
 
@@ -115,6 +119,8 @@ def _other_holders(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
     missing = [name for name in demand.volumes if not nodes.has_volumes(info.id, (name,))]
     places = {name: tuple(nodes.hostnames_of(name)) for name in missing}
     places |= {home.volume: home.hostnames for home in demand.homes if info.id not in home.node_ids}
+    if not places:
+        return "its volume is being moved"
     return ", ".join(f"volume {name} is on {' and '.join(hostnames)}" for name, hostnames in places.items())
 
 
@@ -253,4 +259,6 @@ def explain(demand: Demand, infos: Iterable[NodeInfo], nodes: NodeSet) -> str:
         for name, count in sorted(refused.items(), key=lambda item: (-item[1], order[item[0]]))
     ]
     told = f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
+    if moving := next((home for home in demand.homes if home.moves_to), None):
+        return f"waits for volume {moving.volume}, {MOVES_TO} {moving.moves_to}"
     return f"{_awaited_home(demand, nodes)}; {told}" if demand.homes else told

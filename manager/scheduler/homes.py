@@ -15,9 +15,10 @@ from flota.manager.store import ReadTables, Transaction
 from flota.specs.constraints import node_fits
 from flota.specs.task_templates import expand
 from flota.specs.volume_writers import is_only_writer, lasting_volumes, on_loss, written_alone
-from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
+from flota.v1.volume_moves import is_moving
 
 _SINCE_LEVEL = 4
 
@@ -67,6 +68,9 @@ def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
 def _is_missing(home: VolumeHome, tables: ReadTables) -> bool:
     node = tables.nodes.get(home.node_id)
     if node is None or node.status.state != NodeState.NODE_STATE_READY or _reports(node, home.name):
+        return False
+    if home.move.phase == VolumeMove.PHASE_ARRIVED:
+        # The node's report of it is on its way.
         return False
     return _is_insured(home, tables) or all(
         is_terminal(task) and not has_run(task) for task in mounting(home.name, tables.tasks.by("node", node.id))
@@ -120,6 +124,21 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
     """Whether the task mounts a volume that has a home, or gets one."""
     return any(_followed(task, tables))
+
+
+def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
+    """The stored homes that the task follows."""
+    return [home for service, name, _, _ in _followed(task, tables) if (home := _home_for(name, service, tables))]
+
+
+def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
+    """Those of them that it does not leave behind, as it would a cache."""
+    return [
+        home
+        for service, name, mount, writers in _followed(task, tables)
+        if _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY
+        and (home := _home_for(name, service, tables))
+    ]
 
 
 def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
@@ -197,8 +216,17 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
         elif rule == OnLoss.ON_LOSS_UNSPECIFIED:
             places = {id: places[id] for id in places if not _is_lost(name, tables.nodes.get(id), tables)}
         if places:
-            found.append(Binding(name, tuple(sorted(places)), tuple(sorted(places.values()))))
+            binding = Binding(name, tuple(sorted(places)), tuple(sorted(places.values())))
+            found.append(_with_move(binding, _home_for(name, service, tables), tables))
     return tuple(found)
+
+
+def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) -> Binding:
+    if home is None or not is_moving(home):
+        return binding
+    target = tables.nodes.get(home.move.target_id)
+    hostname = (target.description.hostname if target is not None else "") or home.move.target_id
+    return replace(binding, moves_to=hostname, held=home.move.phase == VolumeMove.PHASE_STOPPING)
 
 
 def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
@@ -228,7 +256,7 @@ def is_stored(tables: ReadTables) -> bool:
 
 def claim(tx: Transaction, task: Task, node: Node) -> bool:
     """Make `node` the home of the task's volumes. False, and nothing is written, if the task may not go there."""
-    if any(node.id not in binding.node_ids for binding in bindings(task, tx)):
+    if any(node.id not in binding.node_ids or binding.held for binding in bindings(task, tx)):
         return False
     for service, name, _, writers in list(_followed(task, tx)) if is_stored(tx) else ():
         home = _home_for(name, service, tx)
@@ -277,6 +305,13 @@ def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:
     homes = tables.volume_homes.by("name", name)
     id = hashlib.sha256(f"{name} {salt if homes else ''}".encode()).hexdigest()[:25]
     return VolumeHome(id=id, name=name, epoch=max((home.epoch for home in homes), default=0))
+
+
+def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
+    """For a volume that no task has claimed; not stored yet."""
+    home = _new_home(name, tables, "")
+    home.node_id, home.hostname, home.epoch = node.id, node.description.hostname or node.id, home.epoch + 1
+    return home
 
 
 def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:

@@ -31,7 +31,8 @@ from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import PlacementStrategy, TaskState
+from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
+from flota.v1.volume_moves import outlasts_drain
 
 _log = structlog.get_logger("scheduler")
 _TASKS_PER_TRANSACTION = 200
@@ -230,7 +231,8 @@ class Scheduler(WatchLoop):
         placed = self._placement.place(groups.values(), now)
         outcome.placed += placed.placed
         for task_id, why in placed.unplaced:
-            if not self._place_on_former_node(by_id[task_id], outcome):
+            task = by_id[task_id]
+            if not self._place_on_former_node(task, outcome) and not self._place_on_drained_home(task, outcome):
                 outcome.unplaced.append((task_id, why))
         return outcome
 
@@ -241,6 +243,17 @@ class Scheduler(WatchLoop):
             return False
         attempt = Outcome()
         self._placement.place_on(task.id, replace(self._demand_of(task), despite_pressure=True), info.id, attempt)
+        outcome.placed += attempt.placed
+        return bool(attempt.placed)
+
+    def _place_on_drained_home(self, task: Task, outcome: Outcome) -> bool:
+        """A service runs at its volume's home for as long as the volume is being taken away from there."""
+        home = next(filter(outlasts_drain, homes.homes_of(task, self._store)), None)
+        node = self._store.nodes.get(home.node_id) if home is not None and not task.HasField("job_iteration") else None
+        if node is None or node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN:
+            return False
+        attempt = Outcome()
+        self._placement.place_on(task.id, replace(self._demand_of(task), despite_drain=True), node.id, attempt)
         outcome.placed += attempt.placed
         return bool(attempt.placed)
 

@@ -357,7 +357,8 @@ def affinity_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
 
 def has_data(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
     """Whether the node has the volumes that the task follows."""
-    return nodes.has_volumes(info.id, demand.volumes) and all(info.id in home.node_ids for home in demand.homes)
+    is_home = all(info.id in home.node_ids and not home.held for home in demand.homes)
+    return is_home and nodes.has_volumes(info.id, demand.volumes)
 
 
 def missing_devices(demand: Demand, info: NodeInfo) -> list[str]:

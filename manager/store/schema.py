@@ -20,6 +20,7 @@ from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
 from flota.v1.types_pb2 import TaskState
+from flota.v1.volume_moves import is_moving, is_unfinished
 
 StackObject = Stack | StoredRevision | StackRun | StackBatch
 BackupObject = BackupTarget | BackupStatus
@@ -217,7 +218,13 @@ KINDS: dict[str, Kind] = {
             "volume_home",
             VolumeHome,
             None,
-            {"name": lambda home: (home.name,), "node": lambda home: (home.node_id,), "copied": _has_copies},
+            {
+                "name": lambda home: (home.name,),
+                "node": lambda home: (home.node_id,),
+                "copied": _has_copies,
+                "moving": lambda home: (True,) if is_unfinished(home.move) else (),
+                "target": lambda home: (home.move.target_id,) if is_moving(home) else (),
+            },
             since=4,
         ),
     )

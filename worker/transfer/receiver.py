@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from flota.v1.volume_moves import MOVE_SERIALS
 from flota.worker.transfer import frames, helper, journal, system
 from flota.worker.transfer.applier import Applier
 from flota.worker.transfer.connection import Connection
@@ -19,10 +20,8 @@ from flota.worker.transfer.tree import TransferError
 
 # A port is open only until its sender has connected.
 PORTS = range(7954, 7962)
-# Serials from here on mark the last pass of a move, and are in no order with others.
-MOVE_SERIALS = 1 << 62
-# Seconds to wait for a free port, and for the sender.
-_PORT_LIMIT, _SENDER_LIMIT = 20.0, 60.0
+# Seconds to wait for the first port, for any, and for the sender.
+_FIRST_PORT_LIMIT, _PORT_LIMIT, _SENDER_LIMIT = 3.0, 20.0, 60.0
 _ROOM_CHECK_EVERY = 8 << 20
 # What a new file takes at least.
 _FILE_BYTES = 4096
@@ -48,9 +47,10 @@ def main(next_order: Callable[[], Order]) -> None:
 
 def _listen(host: str) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    deadline = time.monotonic() + _PORT_LIMIT
-    while time.monotonic() < deadline:
-        for port in PORTS:
+    began = time.monotonic()
+    while (waited := time.monotonic() - began) < _PORT_LIMIT:
+        # The first one is soon free again, and may be the only one that a firewall lets through.
+        for port in PORTS if waited > _FIRST_PORT_LIMIT else PORTS[:1]:
             try:
                 return socket.create_server((host, port), family=family)
             except OSError as error:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 @click.option("--role", type=click.Choice(["worker", "manager"]), help="New role of the node.")
 @click.option("--label-add", multiple=True, metavar="KEY=VALUE", help="Add or change a label.")
 @click.option("--label-rm", multiple=True, metavar="KEY", help="Remove a label.")
-@click.option("--wait", is_flag=True, help="With --availability drain: wait until no task runs on the node.")
+@click.option("--wait", is_flag=True, help="With --availability drain: wait until tasks and volumes have left.")
 @click.option("--wait-timeout", metavar="DURATION", help="Time limit for --wait (none).")
 @click.argument("node", shell_complete=completion.nodes)
 @talks
@@ -48,6 +48,7 @@ async def update(
     """Change the availability, role or labels of NODE.
 
     On a drain, services with update order start-first get new tasks before the old ones stop; others stop first.
+    Volumes with one writer move along with their tasks.
     """
     from flota.cli.service.scalars import read_flag
     from flota.specs.syntax.pairs import key_value

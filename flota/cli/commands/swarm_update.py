@@ -20,6 +20,7 @@ _OF_LEVEL_4 = {
     "trusted_proxies": "--trusted-proxy", "acme_eab_secret": "--acme-eab-secret", "acme_profile": "--acme-profile",
     "lost_after": "--lost-after", "volume_on_loss": "--volume-on-loss", "require_signature": "--require-signature",
     "registry_mirror": "--registry-mirror", "insecure_registry": "--insecure-registry",
+    "volume_move_bwlimit": "--volume-move-bwlimit",
 }  # fmt: skip
 
 

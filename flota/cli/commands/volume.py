@@ -11,6 +11,8 @@ _LAZY = {
     "create": Lazy("flota.cli.commands.volume_create", "create", "Create a volume on a node"),
     "inspect": Lazy("flota.cli.commands.volume_ls", "inspect", "Show volumes in detail"),
     "promote": Lazy("flota.cli.commands.volume_promote", "promote", "Go on from a copy after the loss of its home"),
+    "move": Lazy("flota.cli.commands.volume_move", "move", "Move a volume and its tasks to another node"),
+    "moves": Lazy("flota.cli.commands.volume_move", "moves", "List the moves of volumes"),
     "rm": Lazy("flota.cli.commands.volume_rm", "rm", "Remove volumes"),
     "backup": Lazy("flota.cli.commands.volume_backup", "backup", "Back up volumes, and restore them"),
     "prune": Lazy("flota.cli.commands.volume_rm", "prune", "Remove unused volumes"),

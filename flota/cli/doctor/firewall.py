@@ -132,6 +132,8 @@ def _needed(machine: Machine) -> Iterator[tuple[int, str, str]]:
     if not machine.in_swarm or (machine.state / "raft").exists():
         yield int(listens or 2377), "tcp", "managers"
     yield 7946, "tcp", "images from other nodes"
+    # The next seven are used only while it is taken.
+    yield 7954, "tcp", "volumes from other nodes"
     yield int(record.get("dataPathPort", 4789)), "udp", "networks"
     for port in (51820, 51821):
         yield port, "udp", "encrypted networks"

@@ -18,6 +18,8 @@ def keep_swarm_unknown_to_docker(asked: ClusterSpec, given: Fields, stored: Clus
         asked.lost_after.CopyFrom(stored.lost_after)
     if not given.has("VolumeOnLoss"):
         asked.volume_on_loss = stored.volume_on_loss
+    if not given.has("VolumeMoveRate"):
+        asked.volume_move_rate = stored.volume_move_rate
     if not given.has("Acme") and stored.HasField("acme"):
         asked.acme.CopyFrom(stored.acme)
     if not given.has("FloatingAddresses"):

@@ -198,6 +198,7 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
         from_json(given.part("LostAfter"), spec.lost_after)
     spec.rebalance = given.choice("Rebalance", types.RebalancePolicy)
     spec.volume_on_loss = given.choice("VolumeOnLoss", types.OnLoss)
+    spec.volume_move_rate = given.number("VolumeMoveRate", range(1 << 63))
     return spec
 
 

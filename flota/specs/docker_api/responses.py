@@ -364,6 +364,7 @@ def cluster(cluster: objects.Cluster) -> Json:
             Rebalance=word_of(types.RebalancePolicy, spec.rebalance) if spec.rebalance else None,
             LostAfter=to_json(spec.lost_after) or None,
             VolumeOnLoss=word_of(types.OnLoss, spec.volume_on_loss) if spec.volume_on_loss else None,
+            VolumeMoveRate=spec.volume_move_rate or None,
             EncryptNetworks=spec.encryption.encrypt_networks or None,
             DashboardPort=spec.dashboard.port or None,
             AllowedRegistries=list(spec.allowed_registries) or None,

@@ -26,6 +26,9 @@ MOST_REGISTRIES = 100
 LARGEST_KEY = 8192
 MOST_FLOATING_ADDRESSES = 100
 
+# Bytes a second.
+SLOWEST_MOVE = 64 << 10
+
 
 def check_policies(spec: ClusterSpec) -> None:
     """Defaults for services. Raises SpecError."""
@@ -42,6 +45,9 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
         if spec.volume_on_loss == OnLoss.ON_LOSS_COPY:
             allowed = "wait or empty is allowed; copy is for a mount that has copies"
             raise SpecError.of("volume_on_loss", "volume on-loss", "copy", allowed)
+    if 0 < spec.volume_move_rate < SLOWEST_MOVE:
+        allowed = "0 for no limit, or at least 64k is allowed"
+        raise SpecError.of("volume_move_rate", "limit for moves of volumes", spec.volume_move_rate, allowed)
     check_annotations(spec.annotations)
     with within("acme"):
         _check_acme(spec.acme)

@@ -18,6 +18,7 @@
 |   | registry mirrors and insecure registries of the swarm |
 |   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
 |   | backup targets, and plans of backups |
+|   | moves of volumes
 """
 
 LEVEL = 4

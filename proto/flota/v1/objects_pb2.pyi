@@ -1601,7 +1601,7 @@ class VolumeMove(_message.Message):
     size_bytes: _builtins.int
     """Disk space that the volumes took when the move began."""
     error: _builtins.str
-    """For people: why it failed."""
+    """For people: why it failed; when it is done, what is left undone."""
     failures: _builtins.int
     """Failures in a row of a move that managers began; they try again later."""
     @_builtins.property

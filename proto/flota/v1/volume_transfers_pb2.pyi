@@ -571,16 +571,20 @@ class ListVolumeMovesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    LEAVING_NODE_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Of a volume; empty = all."""
+    leaving_node_id: _builtins.str
+    """Instead: all that has yet to leave this node, also what waits for its turn."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        leaving_node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaving_node_id", b"leaving_node_id", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -600,6 +604,7 @@ class VolumeMoveStatus(_message.Message):
     PROGRESS_FIELD_NUMBER: _builtins.int
     SENT_BYTES_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
     source_hostname: _builtins.str
     target_hostname: _builtins.str
     pass_number: _builtins.int
@@ -614,6 +619,10 @@ class VolumeMoveStatus(_message.Message):
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def progress(self) -> Global___PassProgress: ...
+    @_builtins.property
+    def set_aside(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """New names of other volumes that were in the way at the target."""
+
     def __init__(
         self,
         *,
@@ -625,10 +634,11 @@ class VolumeMoveStatus(_message.Message):
         progress: Global___PassProgress | None = ...,
         sent_bytes: _builtins.int = ...,
         waits_for: _builtins.str = ...,
+        set_aside: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["move", b"move", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["move", b"move", "pass_number", b"pass_number", "progress", b"progress", "sent_bytes", b"sent_bytes", "source_hostname", b"source_hostname", "target_hostname", b"target_hostname", "volumes", b"volumes", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move", b"move", "pass_number", b"pass_number", "progress", b"progress", "sent_bytes", b"sent_bytes", "set_aside", b"set_aside", "source_hostname", b"source_hostname", "target_hostname", b"target_hostname", "volumes", b"volumes", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -112,7 +112,7 @@ class Promises:
             self._break("a task is replaced while its daemon restarts", new.task)
 
     def stopped(self, program: Program) -> None:
-        if program.task.id not in self._dispensable and not self._was_drained(program):
+        if program.task.id not in self._dispensable and not (self._was_drained(program) or _moves_with_volume(program)):
             self._break("a healthy program is stopped, and nothing serves in its place", program.task)
 
     def _was_drained(self, program: Program) -> bool:
@@ -213,6 +213,11 @@ def _is_late_original(service: Service, new: Program, old: Program) -> bool:
     made = new.task.meta.created_at.ToNanoseconds()
     is_older = made < old.task.meta.created_at.ToNanoseconds()
     return is_older and new.machine.longest_silence(made / 1e9) >= lost_after(service) - 0.5
+
+
+def _moves_with_volume(program: Program) -> bool:
+    task = program.machine.world.store.tasks.get(program.task.id) or program.task
+    return any(one.by == "move" and one.text.startswith("volume ") for one in task.decisions)
 
 
 def _is_announced(machine: Machine) -> bool:

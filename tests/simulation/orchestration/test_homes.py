@@ -255,4 +255,4 @@ async def test_an_update_that_cannot_reach_the_home_fails_at_its_deadline(world:
     await asyncio.sleep(30)
     assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_PAUSED
     assert world.runs(service_id) == [program]
-    assert (program.ended is None) == (obstacle != "drained")
+    assert program.ended is None

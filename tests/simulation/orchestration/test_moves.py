@@ -1,143 +1,298 @@
-"""Stories of drains, evictions and rebalancing: each keeps the service's update order and pace."""
+"""Moves of volumes (docs/architecture/volumes.md): the real controller, over disks that know whose writes they have."""
 
 import asyncio
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy
-from tests.simulation.orchestration.web import RUNNING, Fewest, web
-from tests.simulation.orchestration.world import World
+from flota.manager.controllers.moves import writes
+from flota.manager.controllers.moves.groups import group_of
+from flota.manager.controllers.moves.loop import Moves, Refused
+from flota.manager.store import StoreError
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.v1.objects_pb2 import VolumeMove
+from flota.v1.types_pb2 import NodeAvailability, OnLoss, UpdateStatus, Volume
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, PassProgress
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.orchestration.test_homes import DRAIN, database, machines, set_swarm
+from tests.simulation.orchestration.weather import Weather
+from tests.simulation.orchestration.world import Faults
 from tests.simulation.virtual_time import run
 
-DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
-SSD = {"disk": "ssd"}
+ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
 
 
-async def send_away(world, how, node_id):
-    if how == "drain":
-        await world.set_availability(node_id, DRAIN)
-    elif how == "eviction":
-        await world.change_node(node_id, lambda node: node.spec.annotations.labels.clear())
+class Disks:
+    """The nodes' side of moves. A directory is the set of finished runs whose writes it has."""
+
+    def __init__(self, world: Weather) -> None:
+        self.world = world
+        self.volumes, self.copies = defaultdict(set), {}
+        self.first_pass, self.free, self.fails = 5.0, 1 << 40, lambda call: False
+        self.faults: list[str] = []
+        started, start_leader = world.promises.started, world.start_leader
+
+        def start(program) -> None:
+            self.check(program)
+            started(program)
+
+        def lead() -> None:
+            start_leader()
+            self.start_moves()
+
+        world.promises.started, world.start_leader = start, lead
+        self.start_moves()
+
+    def start_moves(self) -> None:
+        self.moves = Moves(self.world.store, self.world.clock, self, self.world.rng)
+        self.world._loops.append(self.world._group.create_task(self.moves.run()))
+
+    def writers(self, name: str) -> list:
+        return [one for one in self.world.promises.programs if name in self.names(one, writable=True)]
+
+    def names(self, program, writable: bool = False) -> list[str]:
+        mounts = [one for one in program.task.spec.container.mounts if not (writable and one.read_only)]
+        return [one.source.replace("{{.Task.Slot}}", str(program.task.slot)) for one in mounts]
+
+    def check(self, program) -> None:
+        for name in self.names(program):
+            has = self.volumes[program.machine.id, name]
+            if "cache" not in name and not has >= set(map(id, self.writers(name))):
+                self.faults.append(f"{name}: an older state")
+            if name in self.names(program, writable=True):
+                has.add(id(program))
+            self.world.spawn(self.report(program.machine.id, name))
+
+    async def report(self, node_id: str, name: str) -> None:
+        await asyncio.sleep(0.05)
+        while all(one.name != name for one in self.world.store.nodes.get(node_id).description.volumes):
+            with suppress(StoreError, FlotaError):
+                await self.world.change_node(node_id, lambda node: node.description.volumes.append(Volume(name=name)))
+
+    async def call(self, what: str, *node_ids: str, seconds: float = 0.02) -> None:
+        await asyncio.sleep(seconds)
+        for machine in self.world.machines:
+            if machine.id in node_ids and not (machine.sends and machine.receives and machine.has_daemon):
+                raise Unavailable("a node cannot be reached")
+        if self.fails(what):
+            raise Unavailable(f"{what} failed")
+
+    async def measure(self, node_id, names):
+        await self.call("measure", node_id)
+        answer = MeasureVolumesResponse(free_bytes=self.free, free_files=1000)
+        for name in names:
+            if self.volumes.get((node_id, name)):
+                answer.volumes[name].bytes = 1 << 30
+        return answer
+
+    async def fetch_image(self, node_id, task):
+        await self.call("image", node_id)
+
+    @asynccontextmanager
+    async def transfer(self, target_id, request, bytes_per_second):
+        source_id, name, seconds = request.sender_node_id, request.name, [self.first_pass]
+
+        async def one_pass(serial):
+            running = {id(one) for one in self.writers(name) if one.ended is None}
+            state = self.volumes[source_id, name] - running
+            self.copies[target_id, name] = (0, state)
+            what = "last pass" if serial else "pass"
+            await self.call(what, source_id, target_id, seconds=seconds.pop() if seconds else 0.2)
+            self.copies[target_id, name] = (serial, state)
+            yield PassProgress(done=True)
+
+        yield one_pass
+
+    async def adopt(self, node_id, request):
+        await self.call("adopt", node_id)
+        serial, state = self.copies.pop((node_id, request.name))
+        if serial != request.serial:
+            raise FailedPrecondition("no whole copy")
+        self.volumes[node_id, request.name] = state
+        self.world.spawn(self.report(node_id, request.name))
+        await self.call("adopt's answer", node_id)
+        return ""
+
+    async def retire(self, node_id, request):
+        await self.call("retire", node_id)
+        self.volumes.pop((node_id, request.name), None)
+
+    async def move(self, name: str, machine) -> None:
+        store = self.world.store
+        group = group_of(store.volume_homes.by("name", name)[0], store)
+        move = await self.moves.plan(group, store.nodes.get(machine.id))
+        await store.update(lambda tx: writes.begin(tx, group, move, self.world.clock.now()))
+
+    def last(self, name: str = "data") -> VolumeMove:
+        return self.world.store.volume_homes.by("name", name)[0].move
 
 
-def on_ssd(replicas, start_first=False):
-    spec = web(replicas, start_first=start_first)
-    spec.task.placement.constraints.append("node.labels.disk==ssd")
-    return spec
+@asynccontextmanager
+async def swarm(nodes: int = 3, seed: int = 1, faults: Faults | None = None):
+    async with Weather(seed, faults or Faults()).alive(nodes) as world:
+        await set_swarm(world)
+        disks = Disks(world)
+        yield world, disks
+        assert not disks.faults
 
 
-@pytest.mark.parametrize("how", ["drain", "eviction", "rebalance"])
-@pytest.mark.parametrize("start_first", [False, True])
-def test_a_move_keeps_order_parallelism_and_delay_also_under_new_leaders(how, start_first):
-    async def story():
-        async with World(220).alive(0) as world:
-            first = await world.add_node(SSD)
-            spec = on_ssd(8, start_first)
-            spec.update.parallelism = 2
-            spec.update.delay.seconds = 20
-            if how == "rebalance":
-                spec.rebalance = RebalancePolicy.REBALANCE_POLICY_ALWAYS
-            web_id = await world.create(spec)
-            await world.until(lambda: len(world.up(web_id)) == 8)
-            fewest, most = Fewest(world, web_id), 8
-            second = await world.add_node(SSD)
-            await send_away(world, how, first)
+def story(test):
+    """The test gets a world with a database, its disks, the service's id and its machine."""
 
-            def moved(count):
-                nonlocal most
-                most = max(most, sum(task.status.state == RUNNING for task in world.tasks(web_id)))
-                return sum(task.node_id == second for task in world.up(web_id)) >= count
+    def in_a_world(case) -> None:
+        async def main() -> None:
+            async with swarm() as (world, disks):
+                db = await world.deploy(database(world, "db"))
+                await test(world, disks, db, machines(world, db)[0], case)
 
-            await world.until(fewest(lambda: moved(1)))
-            began = world.clock.now()
-            await world.until(fewest(lambda: moved(2)))
-            world.stop_leader()
-            world.start_leader()
-            await world.until(fewest(lambda: moved(3)))
-            assert world.clock.now() - began >= 20
-            await world.until(fewest(lambda: moved(4 if how == "rebalance" else 8)))
-            assert (fewest.fewest, most) == ((8, 10) if start_first else (6, 8))
+        run(main())
 
-    run(story())
+    return in_a_world
 
 
-@pytest.mark.parametrize("how", ["drain", "eviction"])
-def test_while_the_other_nodes_are_full_tasks_run_on_and_then_move_one_by_one(how):
-    async def story():
-        async with World(221).alive(0) as world:
-            first = await world.add_node(SSD, cpus=6)
-            spec = on_ssd(3)
-            spec.task.resources.reservations.nano_cpus = 2 * 10**9
-            web_id = await world.create(spec)
-            await world.until(lambda: len(world.up(web_id)) == 3)
-            await world.add_node(SSD, cpus=1)
-            await send_away(world, how, first)
-            await asyncio.sleep(120)
-            assert [task.node_id for task in world.up(web_id)] == [first] * 3
-            fewest = Fewest(world, web_id)
-            third = await world.add_node(SSD, cpus=6)
-            await world.until(fewest(lambda: [task.node_id for task in world.up(web_id)] == [third] * 3))
-            assert fewest.fewest == 2
-
-    run(story())
+def other(world: Weather, home):
+    return next(machine for machine in world.machines if machine is not home)
 
 
-@pytest.mark.parametrize("how", ["drain", "eviction"])
-def test_a_stop_first_task_that_no_other_node_may_run_is_stopped(how):
-    async def story():
-        async with World(222).alive(1) as world:
-            only = await world.add_node(SSD)
-            web_id = await world.create(on_ssd(2))
-            await world.until(lambda: len(world.up(web_id)) == 2)
-            await send_away(world, how, only)
-            await world.until(lambda: not world.agents[only].running, 10)
+@pytest.mark.parametrize("case", ["command", "drain", "constraint", "label"])
+@story
+async def test_a_task_runs_during_the_copy_and_goes_on_with_its_data(world, disks, db, home, case) -> None:
+    def constrain(text):
+        def change(spec) -> None:
+            spec.task.placement.constraints.append(text)
+            spec.update.deadline.seconds = 30
 
-    run(story())
+        return world.update(db, change)
 
-
-@pytest.mark.parametrize("nodes", [2, 3])
-def test_a_drain_empties_a_node_of_a_service_with_one_task_per_node(nodes):
-    async def story():
-        async with World(225).alive(nodes) as world:
-            spec = web(2)
-            spec.task.placement.max_replicas = 1
-            web_id = await world.create(spec)
-            await world.until(lambda: len(world.up(web_id)) == 2)
-            drained = world.up(web_id)[0].node_id
-            await world.set_availability(drained, DRAIN)
-            await world.until(lambda: not world.agents[drained].running and len(world.up(web_id)) == nodes - 1, 10)
-
-    run(story())
-
-
-def test_a_drain_goes_no_further_while_the_moved_task_does_not_start():
-    async def story():
-        async with World(223).alive(1) as world:
-            [first] = world.agents
-            web_id = await world.create(web(3))
-            await world.until(lambda: len(world.up(web_id)) == 3)
-            await world.add_node()
-            world.faults.refuses = 1.0
-            await world.set_availability(first, DRAIN)
-            await asyncio.sleep(200)
-            assert len(world.up(web_id)) == 2
-            world.faults.refuses = 0.0
-            await world.until(lambda: len(world.up(web_id)) == 3 and not world.agents[first].running)
-
-    run(story())
+    disks.first_pass = 100.0
+    if case == "command":
+        await disks.move("data", other(world, home))
+    elif case == "drain":
+        await world.set_availability(home.id, DRAIN)
+    elif case == "constraint":
+        await constrain(f"node.id!={home.id}")
+    else:
+        await constrain("node.labels.old!=yes")
+        await asyncio.sleep(15)
+        await world.change_node(home.id, lambda node: node.spec.annotations.labels.update(old="yes"))
+    await asyncio.sleep(90)
+    [old] = world.programs(db)
+    await asyncio.sleep(30)
+    [new] = world.programs(db)
+    assert (old.machine, disks.last().phase) == (home, VolumeMove.PHASE_DONE)
+    assert new.machine is not home
+    assert new.started - old.ended < 2
+    assert world.store.services.get(db).update_status.state != UpdateStatus.STATE_PAUSED
 
 
-def test_a_drain_during_a_stuck_update_moves_tasks_in_their_own_version():
-    async def story():
-        async with World(224).alive(2) as world:
-            web_id = await world.create(web(4))
-            await world.until(lambda: len(world.up(web_id)) == 4)
-            await world.update(web_id, lambda spec: spec.task.placement.constraints.append("node.labels.zone==eats"))
-            await asyncio.sleep(5)
-            fewest = Fewest(world, web_id)
-            drained = next(task.node_id for task in world.up(web_id) if task.slot == 1)
-            await world.set_availability(drained, DRAIN)
-            await world.until(fewest(lambda: len(world.up(web_id)) == 4 and not world.agents[drained].running), 700)
-            assert fewest.fewest == 3
+@pytest.mark.parametrize("case", ["measure", "image", "pass", "last pass", "adopt", "adopt's answer", "room"])
+@story
+async def test_a_drain_that_fails_keeps_the_service_running_and_tries_again(world, disks, db, home, case) -> None:
+    disks.fails, disks.free = (lambda call: call == case), 1 if case == "room" else 1 << 40
+    await world.set_availability(home.id, DRAIN)
+    await world.until(lambda: disks.last().failures == 3)
+    await asyncio.sleep(2)
+    assert machines(world, db) == [home]
+    assert case in disks.last().error
+    disks.fails, disks.free = lambda call: False, 1 << 40
+    await asyncio.sleep(40)
+    assert machines(world, db) not in ([], [home])
 
-    run(story())
+
+@pytest.mark.parametrize("case", [VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED])
+@story
+async def test_the_next_leader_finishes_a_move(world, disks, db, home, case) -> None:
+    await disks.move("data", target := other(world, home))
+    while disks.last().phase != case:  # noqa: ASYNC110 - virtual time
+        await asyncio.sleep(0.01)
+    world.stop_leader()
+    await asyncio.sleep(1)
+    world.start_leader()
+    await asyncio.sleep(40)
+    assert (machines(world, db), disks.last().phase) == ([target], VolumeMove.PHASE_DONE)
+
+
+@pytest.mark.parametrize("case", ["active again", "shutdown"])
+@story
+async def test_a_volume_stays_when_its_node_will_be_back(world, disks, db, home, case) -> None:
+    if case == "shutdown":
+        world.promises._drained_at[home.id] = world.clock.now()
+        await world.change_node(home.id, lambda node: setattr(node.description, "shutting_down", True))
+        await asyncio.sleep(30)
+        await world.change_node(home.id, lambda node: setattr(node.description, "shutting_down", False))
+    else:
+        await world.set_availability(home.id, DRAIN)
+        await asyncio.sleep(2)
+        await world.set_availability(home.id, ACTIVE)
+    await asyncio.sleep(30)
+    assert {program.machine for program in world.runs(db)} == set(machines(world, db)) == {home}
+    assert not disks.last().phase
+
+
+@pytest.mark.parametrize("case", ["stopped", "cache"])
+@story
+async def test_a_drain_takes_the_volume_of_a_stopped_service_and_no_cache(world, disks, db, home, case) -> None:
+    if case == "stopped":
+        await world.update(db, lambda spec: setattr(spec.replicated, "replicas", 0))
+    else:
+        await world.remove(db)
+        await world.deploy(database(world, "cache", "cache", volume_on_loss=OnLoss.ON_LOSS_EMPTY))
+        home = machines(world, world.store.services.by_name("cache").id)[0]
+    await world.set_availability(home.id, DRAIN)
+    await asyncio.sleep(30)
+    moved = {one.name for one in world.store.volume_homes if one.move.phase == VolumeMove.PHASE_DONE}
+    assert moved == ({"data"} if case == "stopped" else set())
+
+
+@pytest.mark.parametrize("case", ["constraint", "memory"])
+@story
+async def test_a_node_that_cannot_run_a_reader_is_refused(world, disks, db, home, case) -> None:
+    reader, target = database(world, "reader", read_only=True), other(world, home)
+    reader.task.resources.reservations.memory_bytes = 1 << 30
+    if case == "constraint":
+        reader.task.placement.constraints.append(f"node.id!={target.id}")
+    else:
+        await world.change_node(target.id, lambda node: setattr(node.description.resources, "memory_bytes", 1 << 20))
+    await world.deploy(reader)
+    with pytest.raises(Refused, match=r"reader\.1: (it does not fulfil|1024 MiB are asked for)"):
+        await disks.move("data", target)
+
+
+async def weather(seed: int) -> None:
+    async with swarm(4, seed, Faults(stop=(0.01, 3.0), crash_after=100.0 * (seed % 2))) as (world, disks):
+        rng, db = world.rng, database(world, "db")
+        db.task.container.mounts.add(type=db.task.container.mounts[0].type, source="wal", target="/wal")
+        specs = (db, database(world, "reader", read_only=True), database(world, "shard", "shard-{{.Task.Slot}}", 3))
+        services = [await world.deploy(spec) for spec in specs]
+        disks.fails = lambda call: rng.random() < 0.05
+        for _ in range(25):
+            machine = rng.choice(world.machines)
+            match rng.randrange(6):
+                case 0 | 1:
+                    with suppress(FlotaError):
+                        await disks.move(rng.choice(["data", "wal", "shard-2"]), machine)
+                case 2:
+                    await world.set_availability(machine.id, rng.choice([DRAIN, ACTIVE]))
+                case 3:
+                    machine.cut()
+                    asyncio.get_running_loop().call_later(rng.uniform(1, 30), machine.set)
+                case 4:
+                    world.stop_leader()
+                    await asyncio.sleep(1)
+                    world.start_leader()
+                case 5:
+                    await world.update(rng.choice(services), lambda spec: spec.task.container.env.append("A=1"))
+            await asyncio.sleep(rng.expovariate(1 / 5))
+        disks.fails, world.faults.crash_after = (lambda call: False), 0.0
+        for machine in world.machines:
+            await world.set_availability(machine.id, DRAIN if machine is world.machines[0] else ACTIVE)
+        await asyncio.sleep(200)
+        running = [machine for service in services for machine in machines(world, service)]
+        assert len(running) == 5, world.picture()
+        assert world.machines[0] not in running, world.picture()
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_no_task_finds_an_older_state_in_any_weather(seed: int) -> None:
+    run(weather(seed))

@@ -1,0 +1,177 @@
+"""Moves of volumes beside rsync: `python -m bench.volumes [--bytes 1g,10g] [--files 50000,500000] [--postgres FILE]`.
+
+Two nodes of a lab, and a volume that a sleeping service has. rsync runs between the same nodes as `rsync -aHAXS` to its
+own daemon, without encryption, followed by a sync of the target's disk: flota encrypts, verifies and syncs. Both start
+with the source synced. Rows:
+
+    rsync_s, move_s     the first copy; for flota the whole of `flota volume move`, with the restart of the task
+    again_rsync_s       rsync once more, with nothing changed
+    back_s              the move back, to the copy that was left behind
+    away_s              from telling the task to stop until its successor runs
+
+With --postgres (an image archive with PostgreSQL and pgbench, named by --postgres-name) a database of --database bytes
+moves while pgbench makes 100 transactions a second from another container. `gap_s` is the longest time between two of
+its commits. The health check runs every 100 ms while the database starts.
+"""
+
+import argparse
+import json
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from flota.lab import Lab, LabNode
+from flota.specs.syntax.units import format_size, parse_size
+
+_LIMIT = 3600.0
+_LARGEST_FILE, _PIECE = 1 << 30, 16 << 20
+_SMALL_FILE, _IN_DIRECTORY = 2048, 1000
+# What pgbench stores for each step of its scale.
+_BYTES_PER_SCALE = 15 << 20
+_RSYNC_PORT = 8730
+Row = dict[str, object]
+
+
+def _large_files(size: int) -> Callable[[Path], None]:
+    def fill(data: Path) -> None:
+        piece = os.urandom(_PIECE)
+        for number, start in enumerate(range(0, size, _LARGEST_FILE)):
+            length = min(_LARGEST_FILE, size - start)
+            with (data / str(number)).open("wb") as file:
+                for at in range(0, length, _PIECE):
+                    file.write(piece[: length - at])
+
+    return fill
+
+
+def _small_files(count: int) -> Callable[[Path], None]:
+    def fill(data: Path) -> None:
+        for number in range(count):
+            directory = data / str(number // _IN_DIRECTORY)
+            if not number % _IN_DIRECTORY:
+                directory.mkdir()
+            (directory / str(number)).write_bytes(os.urandom(_SMALL_FILE))
+
+    return fill
+
+
+def _timed(node: LabNode, *command: str) -> tuple[float, str]:
+    began = time.monotonic()
+    said = node.exec(command, timeout=_LIMIT).stdout
+    return round(time.monotonic() - began, 2), said
+
+
+def _move(lab: Lab, name: str, node: str) -> tuple[float, float]:
+    """Seconds for all of it, and those for which the task was away."""
+    took, said = _timed(lab.node("m1"), "flota", "volume", "move", "--quiet", name, node)
+    away = re.search(r"away for ([\d.]+) s", said)
+    if away is None:
+        raise SystemExit(f"the task does not run after the move: {said}")
+    return took, float(away[1])
+
+
+def _create(lab: Lab, name: str, *arguments: str) -> None:
+    """A service on m1 that may go anywhere."""
+    m1 = lab.node("m1")
+    m1.flota("node", "update", "--availability", "pause", "w1")
+    m1.flota("service", "create", "--quiet", "--update-monitor", "0s", "--name", name, *arguments, timeout=_LIMIT)
+    m1.flota("node", "update", "--availability", "active", "w1")
+
+
+def _start_rsync(node: LabNode) -> None:
+    settings = f"uid = 0\ngid = 0\nuse chroot = no\n[target]\npath = {node.disk}/flota/rsync\nread only = no\n"
+    (node.disk / "flota/rsyncd.conf").write_text(settings)
+    daemon = f"rsync --daemon --config={node.disk}/flota/rsyncd.conf --address={node.address} --port={_RSYNC_PORT}"
+    # It ends with its node.
+    node.exec(["sh", "-c", f"{daemon} </dev/null >/dev/null 2>&1"])
+
+
+def _beside_rsync(lab: Lab, name: str, fill: Callable[[Path], None]) -> Row:
+    m1, w1 = lab.node("m1"), lab.node("w1")
+    _create(lab, name, "--init", "--mount", f"source={name},target=/data", "busybox", "sleep", "99999")
+    fill(m1.disk / f"flota/volumes/{name}/_data")
+    (w1.disk / "flota/rsync").mkdir()
+    m1.exec(["sync", "-f", str(m1.disk)], timeout=_LIMIT)
+
+    def rsync() -> float:
+        target = f"rsync://{w1.address}:{_RSYNC_PORT}/target/"
+        took = _timed(m1, "rsync", "-aHAXS", "--numeric-ids", f"{m1.disk}/flota/volumes/{name}/_data/", target)[0]
+        return round(took + _timed(w1, "sync", "-f", str(w1.disk))[0], 2)
+
+    first, again = rsync(), rsync()
+    # Not deleted yet: ext4 is slow to use inodes that were freed a moment ago.
+    (w1.disk / "flota/rsync").rename(w1.disk / "flota/rsynced")
+    took, away = _move(lab, name, "w1")
+    back, _ = _move(lab, name, "m1")
+    m1.flota("service", "rm", name)
+    w1.flota("volume", "rm", f"{name}.copy", timeout=_LIMIT)
+    shutil.rmtree(w1.disk / "flota/rsynced")
+    shutil.rmtree(m1.disk / f"flota/volumes/{name}/_data")
+    (m1.disk / f"flota/volumes/{name}/_data").mkdir()
+    ratio = round(took / first, 2)
+    return {"rsync_s": first, "move_s": took, "ratio": ratio, "again_rsync_s": again, "back_s": back, "away_s": away}
+
+
+def _database(lab: Lab, image: str, size: int) -> Iterator[Row]:
+    m1 = lab.node("m1")
+
+    def sql(query: str) -> str:
+        return m1.flota("exec", "db", "psql", "-U", "postgres", "-Atc", query, timeout=_LIMIT).strip()
+
+    def after_commits(count: int) -> None:
+        wanted, deadline = int(sql("select count(*) from pgbench_history")) + count, time.monotonic() + 120
+        while int(sql("select count(*) from pgbench_history")) < wanted:
+            if time.monotonic() > deadline:
+                raise SystemExit("pgbench makes no transactions")
+            time.sleep(1)
+
+    m1.flota("network", "create", "--driver", "overlay", "back")
+    health = ("--health-cmd", "pg_isready -h 127.0.0.1", "--health-start-interval", "100ms")
+    mount = ("--mount", "source=db,target=/var/lib/postgresql/data", "--env", "POSTGRES_PASSWORD=bench")
+    _create(lab, "db", "--network", "back", *mount, *health, "--health-start-period", "2m", image)
+    scale = str(max(1, size // _BYTES_PER_SCALE))
+    m1.flota("exec", "db", "pgbench", "-U", "postgres", "-iq", "-I", "dtGvp", "-s", scale, "postgres", timeout=_LIMIT)
+    sql("checkpoint")
+    load = "while :; do pgbench -n -h db -U postgres -c 2 -R 100 -T 99999 postgres; sleep 0.05; done"
+    client = ("--network", "back", "--no-healthcheck", "--env", "PGPASSWORD=bench", "--entrypoint", "sh")
+    _create(lab, "load", *client, image, "-c", load)
+    for node in ("w1", "m1"):
+        after_commits(300)
+        since = sql("select max(mtime) from pgbench_history")
+        took, away = _move(lab, "db", node)
+        after_commits(100)
+        gaps = f"select mtime - lag(mtime) over (order by mtime) gap from pgbench_history where mtime >= '{since}'"
+        gap = round(float(sql(f"select extract(epoch from max(gap)) from ({gaps}) gaps")), 2)
+        balanced = sql("select (select sum(abalance) from pgbench_accounts) = (select sum(delta) from pgbench_history)")
+        yield {"to": node, "move_s": took, "away_s": away, "gap_s": gap, "balanced": balanced == "t"}
+
+
+def main() -> None:
+    """Prints a line of JSON for each measurement."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--bytes", default="1g", help="sizes of volumes with large files, separated by commas")
+    parser.add_argument("--files", default="50000", help="numbers of files of 2 KiB, separated by commas")
+    parser.add_argument("--postgres", type=Path, metavar="FILE", help="an archive as `docker save` makes it")
+    parser.add_argument("--postgres-name", default="postgres:15", metavar="IMAGE")
+    parser.add_argument("--database", default="1g", metavar="SIZE")
+    options = parser.parse_args()
+    if shutil.which("rsync") is None:
+        raise SystemExit("rsync is needed: apt-get install rsync")
+    sizes = [parse_size(one) for one in options.bytes.split(",") if one]
+    cases = [(format_size(size), _large_files(size)) for size in sizes]
+    cases += [(f"{count} files", _small_files(int(count))) for count in options.files.split(",") if count]
+    with Lab.up(f"volumes{os.getpid()}", 1, 1, [options.postgres] if options.postgres else []) as lab:
+        _start_rsync(lab.node("w1"))
+        for number, (words, fill) in enumerate(cases):
+            print(json.dumps({"volume": words} | _beside_rsync(lab, f"data{number}", fill)), flush=True)
+        if options.postgres:
+            size = parse_size(options.database)
+            for row in _database(lab, options.postgres_name, size):
+                print(json.dumps({"volume": f"PostgreSQL, {format_size(size)}"} | row), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,80 @@
+"""`flota volume move` and `volume moves`."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.groups import Command
+from flota.cli.options import format_option
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.session import Session, talks
+
+_COLUMNS = tuple(Column(name, name.upper()) for name in ("Volumes", "From", "To", "Cause", "State", "Details"))
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota volume move dbdata w2",
+        "flota volume move --bwlimit 50m --detach dbdata w2",
+        "flota volume move --cancel dbdata",
+    ],
+)
+@click.option("--bwlimit", metavar="SIZE", help="Bytes a second at most (the swarm's --volume-move-bwlimit).")
+@click.option("--from", "source", default="", metavar="NODE", help="Which one, if several nodes have a volume NAME.")
+@click.option("--cancel", is_flag=True, help="End the move of NAME; the volume stays where it is.")
+@click.option("-d", "--detach", is_flag=True, help="Return when the move has begun.")
+@click.option("-q", "--quiet", is_flag=True, help="Show no progress.")
+@click.argument("name")
+@click.argument("node", required=False, shell_complete=completion.nodes)
+@talks
+async def move(
+    session: Session,
+    name: str,
+    node: str | None,
+    bwlimit: str | None,
+    source: str,
+    cancel: bool,
+    detach: bool,
+    quiet: bool,
+) -> None:
+    """Move the volume NAME to NODE, together with the tasks that use it and their other volumes.
+
+    The data is copied while the tasks run; they stop only for the rest. After a failure the volume stays where it was.
+    Ctrl-C ends the wait, not the move.
+    """
+    from flota.cli import moving
+    from flota.cli.service.scalars import read_flag
+    from flota.specs.syntax.units import parse_size
+    from flota.v1.volume_transfers_pb2 import CancelVolumeMoveRequest, MoveVolumeRequest
+
+    if cancel == (node is not None):
+        raise BadFlag("give either the NODE that the volume moves to, or --cancel")
+    if node is None:
+        status = await session.moves.CancelVolumeMove(CancelVolumeMoveRequest(name=name))
+        again = " Managers will try again while its tasks cannot stay there." if status.move.cause else ""
+        click.echo(f"Volume {name} stays on {status.source_hostname}.{again}")
+        return
+    rate = read_flag("bwlimit", parse_size, bwlimit) if bwlimit is not None else 0
+    request = MoveVolumeRequest(name=name, node=node, bytes_per_second=rate, from_node=source)
+    status = await session.moves.MoveVolume(request)
+    if not status.HasField("move"):
+        click.echo(f"Volume {name} is on {status.target_hostname} already.")
+    elif detach:
+        click.echo(name)
+    elif (ended := await moving.follow(session, status, quiet)) is not None and (why := moving.report(session, ended)):
+        raise CommandFailed(why)
+
+
+@click.command(cls=Command, examples=["flota volume moves", "flota volume moves --format '{{.Volumes}} {{.State}}'"])
+@format_option
+@talks
+async def moves(session: Session, form: str | None) -> None:
+    """List the moves in progress, and the last one of each volume."""
+    from flota.cli import moving
+    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
+
+    answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest())
+    print_rows(_COLUMNS, [moving.row(status) for status in answer.moves], form)

@@ -1,0 +1,102 @@
+"""Follows the moves of volumes, and puts them into words."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.commands.image_pull import Progress
+from flota.cli.failures import CommandFailed
+from flota.client.human import decimal_size
+from flota.client.reconnect import until_true
+from flota.v1.objects_pb2 import VolumeMove
+from flota.v1.volume_moves import is_unfinished
+from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest, VolumeMoveStatus
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+POLL = 0.2
+
+
+async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> VolumeMoveStatus | None:
+    """Show a move until it has ended, also under a new leader; None after Ctrl-C. Raises CommandFailed."""
+    progress, status, shown = Progress(), begun, ""
+
+    async def read(hear: Callable[[], None]) -> bool:
+        nonlocal status, shown
+        while is_unfinished(status.move):
+            if not quiet and shown != (shown := activity(status)):
+                progress.show(shown)
+            if not quiet and sys.stdout.isatty() and status.pass_number and not status.waits_for:
+                size = max(status.move.size_bytes, status.progress.seen_bytes, 1)
+                progress.show("", status.progress.seen_bytes, size)
+            await asyncio.sleep(POLL)
+            answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest(name=begun.volumes[0]))
+            hear()
+            found = [one for one in answer.moves if one.move.id == begun.move.id]
+            if not found:
+                raise CommandFailed("another move has taken the place of this one: see `flota volume moves`")
+            status = found[0]
+        return True
+
+    try:
+        await until_true(read)
+    except asyncio.CancelledError:
+        progress.clear()
+        click.echo("Operation continuing in background.\nUse `flota volume moves` to check progress.")
+        if (task := asyncio.current_task()) is not None:
+            task.uncancel()
+        return None
+    finally:
+        progress.clear()
+    return status
+
+
+def activity(status: VolumeMoveStatus) -> str:
+    """What happens now; it changes with each step, not with each byte."""
+    if status.waits_for:
+        return f"waiting for {status.waits_for}"
+    if status.move.phase == VolumeMove.PHASE_COPYING and status.pass_number > 1:
+        return f"copying what has changed (pass {status.pass_number})"
+    if status.move.phase == VolumeMove.PHASE_COPYING:
+        places = f"from {status.source_hostname} to {status.target_hostname}"
+        return f"copying {', '.join(status.volumes)} ({decimal_size(status.move.size_bytes)}) {places}"
+    is_last = status.move.phase == VolumeMove.PHASE_STOPPING
+    return "copying the rest, and verifying" if is_last else f"the home is {status.target_hostname}"
+
+
+def report(session: Session, status: VolumeMoveStatus) -> str:
+    """Print the result of a move that succeeded; of one that failed return the reason."""
+    move, names = status.move, ", ".join(status.volumes)
+    if move.phase == VolumeMove.PHASE_FAILED:
+        return f"volume {names} stays on {status.source_hostname}: {move.error}"
+    for name in status.set_aside:
+        session.warn(f"{status.target_hostname} had another volume of that name, which is now {name}")
+    if move.error:
+        session.warn(move.error)
+    away = ""
+    if move.HasField("stopped_at") and not move.error:
+        away = f", tasks away for {(move.since.ToNanoseconds() - move.stopped_at.ToNanoseconds()) / 1e9:.1f} s"
+    click.echo(f"Volume {names} is on {status.target_hostname} ({decimal_size(status.sent_bytes)} sent{away}).")
+    return ""
+
+
+def row(status: VolumeMoveStatus) -> dict[str, str]:
+    """For `volume moves`."""
+    move = status.move
+    details = activity(status) if is_unfinished(move) else move.error
+    if move.phase == VolumeMove.PHASE_COPYING and move.size_bytes and not status.waits_for:
+        details += f": {min(100, 100 * status.progress.seen_bytes // move.size_bytes)}%"
+    return {
+        "Volumes": ",".join(status.volumes),
+        "From": status.source_hostname,
+        "To": status.target_hostname,
+        "Cause": VolumeMove.Cause.Name(move.cause).removeprefix("CAUSE_").lower(),
+        "State": VolumeMove.Phase.Name(move.phase).removeprefix("PHASE_").lower(),
+        "Details": details,
+    }

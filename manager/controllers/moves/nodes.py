@@ -1,0 +1,144 @@
+"""What a move asks of nodes, and how the leader's calls carry it."""
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from typing import Protocol
+
+from google.protobuf.message import Message
+
+from flota.base.background import cancel
+from flota.base.pipe import Pipe
+from flota.manager.nodecalls.calls import NodeCalls
+from flota.rpc.errors import FailedPrecondition, FlotaError, PermissionDenied, Unavailable
+from flota.v1.objects_pb2 import Task
+from flota.v1.volume_transfers_pb2 import (
+    AdoptCopyRequest,
+    AdoptCopyResponse,
+    FetchImageRequest,
+    FetchImageResponse,
+    MeasureVolumesRequest,
+    MeasureVolumesResponse,
+    PassProgress,
+    ReceiveVolumeMessage,
+    ReceiveVolumeRequest,
+    RetireVolumeRequest,
+    RetireVolumeResponse,
+    SendVolumeRequest,
+)
+
+_SERVICE = "/flota.v1.VolumeTransfers/"
+# Seconds for a receiver to say why it has ended, after the sender has failed.
+_LAST_WORDS = 0.3
+
+# Makes one pass with a serial: 0 while tasks run. It ends when the target has confirmed it.
+Pass = Callable[[int], AsyncIterator[PassProgress]]
+
+
+class TransferNodes(Protocol):
+    """See volume_transfers.proto. All raise FlotaError."""
+
+    async def measure(self, node_id: str, names: list[str]) -> MeasureVolumesResponse:
+        """Sizes, users and room."""
+        ...
+
+    async def fetch_image(self, node_id: str, task: Task) -> None:
+        """Returns when the node has the task's image."""
+        ...
+
+    def transfer(
+        self, target_id: str, request: ReceiveVolumeRequest, bytes_per_second: int
+    ) -> AbstractAsyncContextManager[Pass]:
+        """From the request's sender into the target's copy."""
+        ...
+
+    async def adopt(self, node_id: str, request: AdoptCopyRequest) -> str:
+        """Returns the new name of a volume that was in the way."""
+        ...
+
+    async def retire(self, node_id: str, request: RetireVolumeRequest) -> None:
+        """The volume becomes a copy."""
+        ...
+
+
+class CalledTransferNodes:
+    """TransferNodes through NodeCalls. `credentials` gives fresh ones for an image's registry, or none."""
+
+    def __init__(self, calls: NodeCalls, credentials: Callable[[str], Awaitable[str]]) -> None:
+        self._calls = calls
+        self._credentials = credentials
+
+    async def measure(self, node_id: str, names: list[str]) -> MeasureVolumesResponse:
+        request = MeasureVolumesRequest(names=names)
+        try:
+            return await self._calls.ask(node_id, f"{_SERVICE}MeasureVolumes", request, MeasureVolumesResponse)
+        except PermissionDenied:
+            raise FailedPrecondition("its release cannot move volumes: upgrade flota there") from None
+
+    async def fetch_image(self, node_id: str, task: Task) -> None:
+        container = task.spec.container
+        login = await self._credentials(container.image) or container.registry_auth
+        request = FetchImageRequest(reference=container.image, registry_auth=login)
+        await self._calls.ask(node_id, f"{_SERVICE}FetchImage", request, FetchImageResponse)
+
+    async def adopt(self, node_id: str, request: AdoptCopyRequest) -> str:
+        return (await self._calls.ask(node_id, f"{_SERVICE}AdoptCopy", request, AdoptCopyResponse)).set_aside_as
+
+    async def retire(self, node_id: str, request: RetireVolumeRequest) -> None:
+        await self._calls.ask(node_id, f"{_SERVICE}RetireVolume", request, RetireVolumeResponse)
+
+    @asynccontextmanager
+    async def transfer(
+        self, target_id: str, request: ReceiveVolumeRequest, bytes_per_second: int
+    ) -> AsyncIterator[Pass]:
+        orders: Pipe[bytes] = Pipe()
+        async with (
+            aclosing(self._calls.call(target_id, f"{_SERVICE}ReceiveVolume", _only(request))) as received,
+            aclosing(self._calls.call(request.sender_node_id, f"{_SERVICE}SendVolume", aiter(orders))) as sent,
+        ):
+            peer = ReceiveVolumeMessage.FromString(await _next(received)).peer
+            receiving = asyncio.create_task(_error_of(received), name=f"receiving {request.name}")
+
+            async def one_pass(serial: int) -> AsyncIterator[PassProgress]:
+                order = SendVolumeRequest(
+                    name=request.name, peer=peer, bytes_per_second=bytes_per_second, epoch=request.epoch, serial=serial
+                )
+                await orders.put(order.SerializeToString())
+                progress = PassProgress()
+                while not progress.done:
+                    try:
+                        progress = PassProgress.FromString(await _next(sent))
+                    except FlotaError as error:
+                        await asyncio.wait([receiving], timeout=_LAST_WORDS)
+                        raise _cause(error, receiving.result() if receiving.done() else None) from None
+                    yield progress
+
+            try:
+                yield one_pass
+            finally:
+                await cancel(receiving)
+
+
+def _cause(of_sender: FlotaError, of_receiver: FlotaError | None) -> FlotaError:
+    """One end fails, and the other one only sees the connection close."""
+    is_echo = of_receiver is None or "closed the connection" in str(of_receiver) or str(of_receiver) in str(of_sender)
+    return of_sender if is_echo else Unavailable(f"{of_sender}; at the target: {of_receiver}")
+
+
+async def _only(message: Message) -> AsyncIterator[bytes]:
+    yield message.SerializeToString()
+
+
+async def _next(answers: AsyncGenerator[bytes, None]) -> bytes:
+    if (answer := await anext(answers, None)) is None:
+        raise Unavailable("a node has ended the transfer")
+    return answer
+
+
+async def _error_of(answers: AsyncGenerator[bytes, None]) -> FlotaError | None:
+    try:
+        async for _ in answers:
+            pass
+    except FlotaError as error:
+        return error
+    return None

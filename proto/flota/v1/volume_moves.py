@@ -1,0 +1,25 @@
+"""What the phase of a volume's move means for others."""
+
+from flota.v1.objects_pb2 import VolumeHome, VolumeMove
+
+# Serials from here on mark the last pass of a move, and are in no order with others.
+MOVE_SERIALS = 1 << 62
+# In the status of a task that waits for a move.
+MOVES_TO = "which is being moved to"
+
+
+def is_moving(home: VolumeHome) -> bool:
+    """Whether a move has begun that has neither changed the home nor failed."""
+    return home.move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING)
+
+
+def is_unfinished(move: VolumeMove) -> bool:
+    """Whether the leader still works on it."""
+    return move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
+
+
+def outlasts_drain(home: VolumeHome) -> bool:
+    """Whether its tasks run and restart at the home although that is drained: the volume is about to leave."""
+    move = home.move
+    will_retry = move.phase == VolumeMove.PHASE_FAILED and move.cause == VolumeMove.CAUSE_DRAIN
+    return move.source_id == home.node_id and bool(move.target_id) and (is_moving(home) or will_retry)

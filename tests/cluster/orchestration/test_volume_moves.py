@@ -1,0 +1,96 @@
+"""Volumes move with their tasks, with real daemons and containers (docs/volumes.md)."""
+
+import os
+
+import pytest
+
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+# Counts up in one file, and says each number in the log once it is written.
+WRITER = """
+trap 'exit' TERM; n=$(tail -n 1 /data/count)
+while :; do n=$((n + 1)); echo $n >>/data/count; echo $n; sleep 0.05; done
+"""
+
+
+def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_lab) -> None:
+    with Swarm(make_lab(1, 1)) as swarm:
+        m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
+
+        def create(name: str, *flags: str) -> None:
+            m1.flota("service", "create", "--detach", "--name", name, "--init", *flags)
+
+        def refusal(*words: str) -> str:
+            done = m1.exec(["flota", "volume", "move", *words], check=False)
+            assert done.returncode
+            return done.stderr
+
+        def is_on(node: str) -> bool:
+            return swarm.running("db") == swarm.running("reader") == {node: 1}
+
+        m1.flota("node", "update", "--availability", "pause", "w1")
+        mounts = ("--mount", "source=data,target=/data", "--mount", "source=wal,target=/wal")
+        create("db", *mounts, "busybox", "sh", "-c", WRITER)
+        create("reader", "--mount", "source=data,target=/data,readonly", "busybox", "sleep", "9999")
+        wait_until(lambda: is_on("m1"), "both run")
+        here, there = (node.disk / "flota/volumes" for node in (m1, w1))
+        (here / "data/_data/table").write_bytes(table := os.urandom(3 << 20))
+        os.chown(here / "wal/_data", 70, 71)
+        assert "w1: its availability is pause" in refusal("data", "w1")
+        m1.flota("node", "update", "--availability", "active", "w1")
+
+        w1.exec(["sh", "-c", "mkdir -p $0 && mount -t tmpfs -o size=2m none $0", str(there)])
+        assert "w1: too little room" in refusal("data", "w1")
+        w1.exec(["umount", str(there)])
+
+        [task] = swarm.tasks("db")
+        m1.flota("volume", "move", "--detach", "--bwlimit", "500k", "data", "w1")
+        part = there / "data.copy/_data/table"
+        wait_until(lambda: part.exists() and part.stat().st_size, "a part has arrived")
+        m1.flota("volume", "move", "--cancel", "wal")
+        assert "failed it was cancelled" in m1.flota("volume", "moves", "--format", "{{.State}} {{.Details}}")
+        assert [one.id for one in swarm.tasks("db")] == [task.id]
+
+        assert "Volume data, wal is on w1" in m1.flota("volume", "move", "wal", "w1")
+        assert is_on("w1")
+        assert (there / "data/_data/table").read_bytes() == table
+        assert (there / "wal/_data").stat().st_uid == 70
+        assert sorted(os.listdir(here)) == ["data.copy", "wal.copy"]
+
+        assert "runs no tasks" in m1.flota("node", "update", "--availability", "drain", "--wait", "w1")
+        assert is_on("m1")
+        said = m1.flota("service", "logs", "--raw", "db").split()
+        said = sorted(int(word) for word in said if word.isdigit())
+        assert said == list(range(1, len(said) + 1))
+        assert (here / "data/_data/count").read_text().split()[: len(said)] == list(map(str, said))
+
+
+@pytest.mark.soak
+def test_a_move_survives_its_leader_and_fails_with_its_target(make_lab) -> None:
+    with Swarm(make_lab(3, 2)) as swarm:
+        lab, m2 = swarm.lab, swarm.lab.nodes["m2"]
+
+        def state() -> str:
+            return m2.flota("volume", "moves", "--format", "{{.State}} {{.To}}", check=False).strip()
+
+        def begin(target: str) -> None:
+            m2.flota("volume", "move", "--detach", "--bwlimit", "1m", "data", target)
+            part = lab.nodes[target].disk / "flota/volumes/data.copy/_data/table"
+            wait_until(lambda: part.exists() and part.stat().st_size, "a part has arrived")
+
+        mount = ("--mount", "source=data,target=/data", "--constraint", "node.hostname==w1")
+        m2.flota("service", "create", "--name", "db", "--init", *mount, "busybox", "sh", "-c", WRITER)
+        m2.flota("service", "update", "--constraint-rm", "node.hostname==w1", "db")
+        (lab.nodes["w1"].disk / "flota/volumes/data/_data/table").write_bytes(table := os.urandom(8 << 20))
+        [task] = swarm.tasks("db")
+        begin("w2")
+        lab.kill("w2")
+        wait_until(lambda: state() == "failed w2", "the move has failed")
+        assert [one.id for one in swarm.tasks("db")] == [task.id]
+
+        begin("m3")
+        lab.kill("m1")
+        wait_until(lambda: state() == "done m3", "the next leader has finished it", 120, 0.5)
+        assert swarm.running("db", "m2") == {"m3": 1}
+        assert (lab.nodes["m3"].disk / "flota/volumes/data/_data/table").read_bytes() == table
