@@ -9,11 +9,11 @@ from typing import Any
 from flota.base.background import to_the_end
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
+from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
 from flota.worker.copies.shadows import NoState, Shadow, Shadows
 from flota.worker.transfer import sessions
 from flota.worker.transfer.calls import as_api_errors
-from flota.worker.transfer.receiver import MOVE_SERIALS
 from flota.worker.volume_copies import Copies
 
 
