@@ -931,12 +931,15 @@ class ClusterSpec(_message.Message):
     REQUIRED_SIGNATURES_FIELD_NUMBER: _builtins.int
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     VOLUME_ON_LOSS_FIELD_NUMBER: _builtins.int
+    VOLUME_MOVE_RATE_FIELD_NUMBER: _builtins.int
     strategy: _types_pb2.PlacementStrategy.ValueType
     """Of services that say nothing."""
     rebalance: _types_pb2.RebalancePolicy.ValueType
     """Of services that say nothing."""
     volume_on_loss: _types_pb2.OnLoss.ValueType
     """Of mounts that say nothing. Unspecified, in swarms of earlier releases = empty if the home is lost, else wait."""
+    volume_move_rate: _builtins.int
+    """Bytes a second of each move of volumes that says nothing else; 0 = no limit."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -1015,10 +1018,11 @@ class ClusterSpec(_message.Message):
         required_signatures: _abc.Iterable[Global___RequiredSignature] | None = ...,
         lost_after: Global___LostAfter | None = ...,
         volume_on_loss: _types_pb2.OnLoss.ValueType = ...,
+        volume_move_rate: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
