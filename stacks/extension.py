@@ -45,6 +45,7 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
             spec.backups.append(plan_of(((key, str(value)) for key, value in entry.items()), entry["to"]))
         except BadValue as error:
             raise here.of(said, "backups").of(said["backups"], index).bad(error) from None
+    spec.muted = not said.get("notify", True)
     if "sleep_after" in said:
         spec.sleep_after.CopyFrom(duration_message(parse_duration(said["sleep_after"])))
     for phase in _PHASES:
@@ -120,6 +121,8 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
         tree["lost_after"] = lost_after_text(spec.lost_after)
     if spec.backups:
         tree["backups"] = [plan_tree(plan) for plan in spec.backups]
+    if spec.muted:
+        tree["notify"] = False
     if spec.stopped:
         tree["stopped"] = True
     own = [route_text(route) for route in spec.routes if not route.HasField("router")]

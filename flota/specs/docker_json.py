@@ -85,7 +85,7 @@ KEPT_EMPTY = frozenset({
 # Fields that Docker lacks: its clients drop them when they read a spec, change it and write it back.
 OURS = frozenset({
     "ServiceSpec.depends_on", "ServiceSpec.rebalance", "ServiceSpec.routes", "ServiceSpec.sleep_after",
-    "ServiceSpec.schedule",
+    "ServiceSpec.schedule", "ServiceSpec.muted",
     "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
     "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",

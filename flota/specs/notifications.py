@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -24,3 +25,9 @@ def open_alerts(notifier: Notifier) -> list[str]:
     """What has been reported and is not over, oldest first."""
     alerts = sorted(notifier.alerts.values(), key=lambda alert: (alert.since.seconds, alert.text))
     return [alert.text for alert in alerts if alert.reported]
+
+
+def alerts_about(subject: str, notifiers: Iterable[Notifier]) -> list[str]:
+    """The open alerts about one object, each once."""
+    alerts = {key: alert for notifier in notifiers for key, alert in notifier.alerts.items() if alert.reported}
+    return [alert.text for key, alert in sorted(alerts.items()) if key.partition("/")[2] == subject]

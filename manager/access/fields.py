@@ -40,7 +40,7 @@ OPERATING = _names(
 )
 ORDINARY = _names(
     {
-        "ServiceSpec": "annotations task schedule endpoint depends_on backups balance lost_after",
+        "ServiceSpec": "annotations task schedule muted endpoint depends_on backups balance lost_after",
         "LostAfter": "duration never",
         "Schedule": "cron time_zone overlap time_limit catch_up",
         "BackupPlan": """

@@ -16,6 +16,7 @@ from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.node_snapshot import Picture, picture_of
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
+from flota.specs.notifications import alerts_about
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     ExplainServiceResponse,
@@ -45,6 +46,7 @@ class Explaining(ControlBase):
         one_more = new_task(store.cluster, service, 0, "", TaskState.TASK_STATE_RUNNING, now, self._rng)
         nodes, left_out = _verdicts(picture, picture.demand_of(one_more))
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
+        answer.alerts.extend(alerts_about(service.id, store.notifiers))
         told: set[tuple[int, str]] = set()
         for task in sorted(tasks, key=lambda task: (task.slot, task.node_id, task.meta.created_at.ToNanoseconds())):
             explanation = TaskExplanation(task=shown_with_node(task, store))

@@ -22,6 +22,8 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
         tx.check_level("all of a node's generic resources of a kind", 3)
     if spec.update.HasField("deadline") or spec.rollback.HasField("deadline"):
         tx.check_level("a deadline for updates", 4)
+    if spec.muted:
+        tx.check_level("--notify off", 4)
     if spec.HasField("schedule"):
         tx.check_level("a schedule", 4)
     if spec.HasField("lost_after"):

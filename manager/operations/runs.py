@@ -30,13 +30,14 @@ def follow_spec(tx: Transaction, op: Operation, changed: Service, stored: Servic
     if stored is None or not is_scheduled(stored):
         if not asks_for_runs(changed.spec) or not is_supported(tx):
             return
+        _check_labels(changed.spec)
         take_over(tx, changed, now)
     elif _is_ordinary_again(changed.spec, stored):
         changed.ClearField("schedule_status")
         if mode_of(changed.spec) in ("replicated", "global"):
             changed.ClearField("job_status")
         return
-    elif is_enabled_by_labels(changed.spec):
+    else:
         _check_labels(changed.spec)
     status = changed.schedule_status
     changed.ClearField("update_status")
@@ -56,7 +57,9 @@ def is_supported(tables: ReadTables) -> bool:
 
 
 def _check_labels(spec: ServiceSpec) -> None:
-    """The rules leave the labels of a server alone, but a service that has runs keeps them."""
+    """The rules leave the labels of a server alone, but a service that has runs keeps them; so does a rollback."""
+    if not is_enabled_by_labels(spec):
+        return
     try:
         check_schedule(ServiceSpec(annotations=spec.annotations))
     except SpecError as error:

@@ -10,7 +10,7 @@ from flota.cli.groups import Command
 from flota.cli.options import filter_option
 from flota.cli.session import Session, talks
 
-_KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "volume", "backup")
+_KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "volume", "backup", "notifier")
 _FILTERS = (
     "type", "event", "service", "task", "node", "network", "secret", "config", "stack", "image", "scope",
     # Docker's actions for tasks and nodes.

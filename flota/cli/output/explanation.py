@@ -20,7 +20,7 @@ _MOST_NODES = 50
 
 def explanation(answer: ExplainServiceResponse, names: Mapping[str, str], history: bool, nodes: bool) -> str:
     """All lines; `names` maps ids of nodes to hostnames."""
-    lines = list(_service(answer.service))
+    lines = [*_service(answer.service), *(f"reported: {text}" for text in answer.alerts)]
     # Ended tasks that will not be restarted represent their slots.
     resting = {task.id for task in at_rest(answer.service, [each.task for each in answer.tasks]).values()}
     shown = [
@@ -46,6 +46,8 @@ def _service(service: Service) -> Iterable[str]:
         ", stopped" if spec.stopped else ", asleep until a request comes" if is_asleep(service) else ""
     )
     yield from (f"{title.lower()}: {text}" for title, text in schedule_facts(service))
+    if spec.muted:
+        yield "notifications: off"
     if service.waits_for:
         yield f"waits for {service.waits_for}"
     if service.update_status.state:

@@ -48,6 +48,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
         lines.field("Total Completions", spec.replicated_job.total_completions, 1)
     for title, text in schedule_facts(service):
         lines.field(title, text)
+    if spec.muted:
+        lines.field("Notify", "off")
     if spec.stopped:
         lines.field("Stopped", "true")
     if spec.HasField("sleep_after"):

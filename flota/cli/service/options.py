@@ -29,6 +29,7 @@ _SERVICE_VALUES = (
         "What happens to a scheduled run while the one before is still going (skip)."),
     Setting("schedule.time_limit", "--time-limit", "DURATION", "Stop a scheduled run after so long (0 = never)."),
     Setting("schedule.catch_up", "--catch-up", "DURATION", "How late a scheduled run may start after an outage (1h)."),
+    Setting("muted", "--notify", "on|off", "Whether notifiers are told of the service's trouble (on)."),
     Setting("task.placement.max_replicas", "--replicas-max-per-node", "INTEGER",
         "Maximum number of tasks per node (0 = no limit)."),
     Setting("task.restart.condition", "--restart-condition", "none|on-failure|any",

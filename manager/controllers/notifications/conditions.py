@@ -61,6 +61,11 @@ async def each(things: Iterable[T]) -> AsyncIterator[T]:
             await asyncio.sleep(0)
 
 
+def watched_services(store: Store) -> AsyncIterator[Service]:
+    """All but those with `--notify off`."""
+    return each(service for service in store.services if not service.spec.muted)
+
+
 async def lost_nodes(store: Store, now: float) -> AsyncIterator[Condition]:
     """A node that left the swarm, or was drained while it still answered, is not lost."""
     async for node in each(store.nodes):
@@ -74,7 +79,7 @@ async def lost_nodes(store: Store, now: float) -> AsyncIterator[Condition]:
 
 
 async def short_services(store: Store, now: float) -> AsyncIterator[Condition]:
-    async for service in each(store.services):
+    async for service in watched_services(store):
         if is_job(service) or is_idle(service):
             continue
         tasks = store.tasks.by("service", service.id)
@@ -97,7 +102,7 @@ async def short_services(store: Store, now: float) -> AsyncIterator[Condition]:
 
 async def failed_deploys(store: Store, now: float) -> AsyncIterator[Condition]:
     """Until a later update completes. A rollback or pause by hand is no failure."""
-    async for service in each(store.services):
+    async for service in watched_services(store):
         status, name = service.update_status, service.spec.annotations.name
         if status.failure and status.state in (*_ROLLED_BACK, UpdateStatus.STATE_PAUSED):
             what = "was rolled back" if status.state in _ROLLED_BACK else "has failed and is paused"
@@ -111,7 +116,7 @@ async def failed_deploys(store: Store, now: float) -> AsyncIterator[Condition]:
 
 async def failed_runs(store: Store, now: float) -> AsyncIterator[Condition]:
     """Until a later run succeeds: a job that fails every minute is reported once."""
-    async for service in each(store.services):
+    async for service in watched_services(store):
         if not is_job(service) or service.spec.stopped:
             continue
         if is_scheduled(service):

@@ -1004,6 +1004,7 @@ class ExplainServiceResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     NODES_LEFT_OUT_FIELD_NUMBER: _builtins.int
+    ALERTS_FIELD_NUMBER: _builtins.int
     nodes_left_out: _builtins.int
     @_builtins.property
     def service(self) -> _objects_pb2.Service: ...
@@ -1013,6 +1014,10 @@ class ExplainServiceResponse(_message.Message):
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeVerdict]:
         """Where one more task of the service could go now: likewise."""
 
+    @_builtins.property
+    def alerts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What has been reported about it to a notifier, and is not over."""
+
     def __init__(
         self,
         *,
@@ -1020,10 +1025,11 @@ class ExplainServiceResponse(_message.Message):
         tasks: _abc.Iterable[Global___TaskExplanation] | None = ...,
         nodes: _abc.Iterable[Global___NodeVerdict] | None = ...,
         nodes_left_out: _builtins.int = ...,
+        alerts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes", "nodes_left_out", b"nodes_left_out", "service", b"service", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alerts", b"alerts", "nodes", b"nodes", "nodes_left_out", b"nodes_left_out", "service", b"service", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

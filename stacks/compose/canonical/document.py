@@ -89,6 +89,7 @@ _EXTENSION = fields(
         "backups": each_item(
             fields({"pause": duration, "live": flag, **{f"keep_{period}": count(most=MAX_KEPT) for period in PERIODS}})
         ),
+        "notify": flag,
         "routes": unique_texts,
         **dict.fromkeys(("schedule", "time_zone"), text),
         **dict.fromkeys(("time_limit", "catch_up"), duration),

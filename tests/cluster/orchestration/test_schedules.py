@@ -30,6 +30,20 @@ print(server.server_port, flush=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 sys.stdin.read()
 """
+STACK = """
+services:
+  new:
+    image: busybox
+    deploy: {mode: global-job}
+    x-flota: {schedule: 0 3 29 2 *, notify: false}
+  old:
+    image: busybox
+    command: echo done
+    deploy:
+      replicas: 0
+      restart_policy: {condition: none}
+      labels: [swarm.cronjob.enable=true, swarm.cronjob.schedule=0 0 3 29 2 *]
+"""
 JOB = ("service", "create", "--mode", "replicated-job", "--restart-condition", "none")
 NEVER = ("--schedule", "0 3 29 2 *", "--time-zone", "Europe/Madrid")
 
@@ -77,6 +91,7 @@ def test_runs_and_their_notifications(lab):
             assert [(one["type"], one["title"]) for one in messages] == [
                 ("failure", "flota: run manual-1 of job bad failed")
             ]
+            assert "\nreported: run manual-1 of job bad failed" in m1.flota("service", "explain", "bad")
             listed = m1.flota("service", "ls").splitlines()
             assert listed[0].endswith("LAST RESULT")
             assert listed[1].split()[-3:] == [listed[1].split()[-3][:4] + "-02-29T02:00:00Z", "failed", "(7)"]
@@ -86,6 +101,12 @@ def test_runs_and_their_notifications(lab):
             rows = map(json.loads, m1.flota("service", "runs", "--format", "json", "tick").splitlines())
             name = [row["Run"] for row in rows if row["State"] == "succeeded"][1]
             assert m1.flota("service", "runs", "--logs", name, "tick") == f"at {name}\n"
+
+            deployed = m1.exec(["flota", "stack", "deploy", "-c", "-", "nightly"], input=STACK, timeout=60)
+            assert "Next Run" in m1.flota("service", "inspect", "--pretty", "nightly_old"), deployed
+            assert not m1.flota("service", "ps", "-q", "nightly_new", "nightly_old", check=False)
+            assert m1.flota("service", "run", "nightly_old") == "done\n"
+            m1.flota("stack", "rm", "nightly")
         finally:
             m1.flota("notify", "rm", "hook")
 

@@ -163,6 +163,7 @@ async def test_a_service_short_of_replicas():
         world.lasts = 1e6
         await world.add("replicated { replicas: 3 } task { placement { max_replicas: 1 } }", "web")
         await world.add("stopped: true", "stopped")
+        await world.add('muted: true task { placement { constraints: "node.labels.none==such" } }', "muted")
         await world.add(HOURLY)
         await asyncio.sleep(50)
         assert not receiver.take()

@@ -197,6 +197,7 @@ CREATE: list[tuple[str, str]] = [
         "catch_up { seconds: 120 } }",
     ),
     ("--backup to=nas,schedule=@daily,keep-last=3", 'backups { to: "nas" schedule: "@daily" keep_last: 3 }'),
+    ("--notify off", "muted: true"),
     ("--sleep-after 15m", "sleep_after { seconds: 900 }"),
     ("--strategy binpack", in_task("placement { strategy: PLACEMENT_STRATEGY_BINPACK }")),
     (
