@@ -18,6 +18,7 @@ from flota.manager.orchestrator.tasks import serves
 from flota.manager.orchestrator.update_status import is_under_way
 from flota.manager.store import Store
 from flota.rpc.auth.site_certificates import Summary, warning_time
+from flota.specs import backup_status
 from flota.specs.convergence import reason
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
@@ -149,6 +150,14 @@ def _run_trouble(service: Service, now: float) -> str:
     return ""
 
 
+async def failed_backups(store: Store, now: float) -> AsyncIterator[Condition]:
+    """Failed or overdue, of volumes and of the swarm, until one succeeds."""
+    async for status in each(store.backup_statuses):
+        service = store.services.by_name(status.service)
+        if (text := backup_status.trouble(status)) and not (service is not None and service.spec.muted):
+            yield Condition(status.id, text)
+
+
 async def ending_certificates(store: Store, now: float) -> AsyncIterator[Condition]:
     """Those that routes depend on, from when `doctor` warns of them; and those of users, whose schedules need them."""
     for one in await listed(store, now):
@@ -174,6 +183,7 @@ CHECKS: dict[str, Check] = {
     "replicas": short_services,
     "deploy": failed_deploys,
     "run": failed_runs,
+    "backup": failed_backups,
     "certificate": ending_certificates,
     "disk": full_disks,
 }

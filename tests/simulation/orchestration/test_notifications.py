@@ -15,6 +15,7 @@ from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.operations import files, notifiers, services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
 from flota.specs.notifications import TOPICS
+from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Node, Secret
 from flota.v1.types_pb2 import NodePressure, NodeState
@@ -207,6 +208,20 @@ async def test_a_job_that_fails_again_and_again_is_reported_once_and_so_is_one_t
         world.lasts = 1e6
         await world.until_time("09:30:00")
         assert receiver.take() == ["run 2026-01-01T06:00:00Z of job job does not end, and later runs are skipped"]
+
+
+@story
+async def test_a_backup_that_is_overdue_and_then_fails_is_one_alert():
+    async with notified("backup") as (world, receiver):
+        await world.store.update(lambda tx: tx.create(BackupStatus(id="b1")))
+        for fields in ({"overdue": True}, {"error": "no space left"}, {}):
+            meta = world.store.backup_statuses.get("b1").meta
+            status = BackupStatus(id="b1", meta=meta, volume="db", target="nas", **fields)
+            await world.store.update(lambda tx, status=status: tx.update(status))
+            await asyncio.sleep(100)
+        begun, over = receiver.take()
+        assert begun.startswith("the backup of volume db to nas is overdue")
+        assert over == f"Resolved: {begun}"
 
 
 @story
