@@ -432,6 +432,7 @@ class ServiceSpec(_message.Message):
     SLEEP_AFTER_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
+    MUTED_FIELD_NUMBER: _builtins.int
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -440,6 +441,8 @@ class ServiceSpec(_message.Message):
     """No task runs, whatever the mode says: `service stop` until `service start`."""
     balance: _types_pb2.Balance.ValueType
     """Not part of the endpoint: no task is replaced for it."""
+    muted: _builtins.bool
+    """Its trouble is reported to no notifier."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -498,12 +501,13 @@ class ServiceSpec(_message.Message):
         sleep_after: _duration_pb2.Duration | None = ...,
         balance: _types_pb2.Balance.ValueType = ...,
         schedule: _schedules_pb2.Schedule | None = ...,
+        muted: _builtins.bool = ...,
         lost_after: Global___LostAfter | None = ...,
         backups: _abc.Iterable[Global___BackupPlan] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backups", b"backups", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backups", b"backups", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015
