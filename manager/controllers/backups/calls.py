@@ -125,6 +125,7 @@ class BackupCalls(backups_pb2_grpc.BackupsServicer):
         node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
         async with self._jobs.turn(target.name, location.volume):
             _check_free(self._store, name)
+            _check_no_copy(self._store, name)
             with _not_found(location, target):
                 snapshot: BackupSnapshot = choose((await self._list(node, repository)).snapshots, request.snapshot_id)
             restore = RestoreSnapshotRequest(repository=repository, snapshot=snapshot, name=name)
@@ -234,6 +235,15 @@ def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
                 f"volume {name} exists on {node.description.hostname}, and a restore replaces nothing: "
                 "choose another name, or first remove that volume or its lost node"
             )
+
+
+def _check_no_copy(tables: ReadTables, name: str) -> None:
+    """A lost volume's copy is probably newer than its backup, and the restored volume's rounds would overwrite it."""
+    for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
+        raise AlreadyExists(
+            f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
+            f"{name}`, restore under another name, or first remove {name}.copy"
+        )
 
 
 def _take_homes(tx: Transaction, name: str, node: Node) -> None:

@@ -15,15 +15,22 @@ from flota.manager.controllers.backups.loop import BackupLoop
 from flota.manager.controllers.backups.series import planned
 from flota.manager.operations import Operations
 from flota.rpc.auth.callers import Caller, set_caller
-from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
 from flota.specs.backup_status import state
 from flota.specs.ownership import STACK
 from flota.specs.syntax.backups import parse_backup
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.auth_pb2 import Caller as Kind
-from flota.v1.backups_pb2 import BackUpRequest, BackUpResponse, RemoveBackupTargetRequest, SetBackupTargetRequest
+from flota.v1.backups_pb2 import (
+    BackUpRequest,
+    BackUpResponse,
+    RemoveBackupTargetRequest,
+    RestoreVolumeRequest,
+    SetBackupTargetRequest,
+)
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
+from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.users_pb2 import User, UserRole
 from tests.unit.control.cluster import Cluster
@@ -183,3 +190,12 @@ async def test_an_operator_backs_up_only_planned_volumes_of_the_own_stack(swarm:
         with pytest.raises(PermissionDenied):
             await swarm.calls.BackUp(BackUpRequest(location={"volume": volume}, options=options), None)
     assert len(swarm.asked) == 1
+
+
+@in_virtual_time
+async def test_a_restore_does_not_replace_the_copy_of_a_lost_volume(swarm: Swarm) -> None:
+    await swarm.holder("w2", "data.copy")
+    await swarm.store.update(lambda tx: tx.create(VolumeHome(id="h", name="data", node_id="removed", epoch=1)))
+    with pytest.raises(AlreadyExists, match="flota volume promote data"):
+        await swarm.calls.RestoreVolume(RestoreVolumeRequest(location={"volume": "data"}, name="data"), None)
+    assert not swarm.asked
