@@ -52,9 +52,10 @@ async def resources(request: web.Request) -> web.StreamResponse:
 def tabs(cluster: Watched) -> list[tuple[str, int]]:
     """Each kind, and how many there are. Copies of volumes do not count."""
     names = (volume.name for node in cluster.tables.nodes.values() for volume in node.description.volumes)
+    lost = sum(home.node_id not in cluster.tables.nodes for home in cluster.storage.homes)
     return [
         *((kind, len(things(kind, cluster.tables))) for kind in KINDS),
-        ("volumes", sum(not name.endswith(".copy") for name in names)),
+        ("volumes", sum(not name.endswith(".copy") for name in names) + lost),
         ("backups", len(cluster.storage.backups)),
     ]
 
