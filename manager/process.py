@@ -41,6 +41,7 @@ from flota.manager.controllers.moves.loop import Moves
 from flota.manager.controllers.moves.nodes import CalledTransferNodes
 from flota.manager.controllers.moves.service import VolumeMoves
 from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.controllers.prefetching import Prefetcher
 from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.loop import StackController
@@ -331,6 +332,7 @@ class Manager:
             self._log_broker,
             self._node_calls,
             ImageKeeper(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),
+            Prefetcher(self.store, self._clock, self._node_calls, self._dispatcher.credentials),
             self._moves,
             self._control,
             self._audit,

@@ -122,7 +122,7 @@ class Enrolment:
         host = self._config.data_path_address
         port = await serving.serve(shared, self.identity, host, self.session.image_access, stack)
         self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
-        self._images.nodes = OtherNodes(self.identity, self.session.image_holders)
+        self._images.nodes = OtherNodes(self.identity, self.session.image_holders, self.session.claim_layer)
         self._images.ask_for_needs(self.session.needed_images)
         stack.callback(self._images.leave_cluster)
         await self._logs.start()

@@ -45,6 +45,8 @@ from flota.v1.dispatcher_pb2 import (
     WorkerReport,
 )
 from flota.v1.images_pb2 import (
+    ClaimLayerRequest,
+    ClaimLayerResponse,
     GetImageAccessRequest,
     GetImageAccessResponse,
     GetImageHoldersRequest,
@@ -101,6 +103,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     def image_holders(self) -> ImageHolders | None:
         """Which nodes have which images; None while this manager does not lead."""
         return self._term.images if self._term is not None else None
+
+    async def credentials(self, image: str) -> str:
+        """X-Registry-Auth for the registry of an image; empty without a helper. Raises Unavailable."""
+        return await self._helpers.credentials(image)
 
     def _now(self) -> Term:
         if self._term is None:
@@ -207,7 +213,19 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
             raise Unsupported("images are called by their ids ten minutes after the last manager was upgraded")
         if caller.kind == Kind.CALLER_WORKER and not term.runs(caller.node_id, request.reference):
             return GetImageHoldersResponse()
-        return term.images.find(request.reference, caller.node_id)
+        found = term.images.find(request.reference, caller.node_id)
+        if request.or_pulled and not found.id:
+            users = partial(term.runs, reference=request.reference)
+            return term.images.find_pulled(request.reference, caller.node_id, users)
+        return found
+
+    async def ClaimLayer(self, request: ClaimLayerRequest, context: Any) -> ClaimLayerResponse:
+        """Raises Unavailable. A node whose tasks do not need the image is sent to the registry."""
+        term, node_id = self._now(), current_caller().node_id
+        name = term.needed(node_id, request.reference)
+        if name is None:
+            return ClaimLayerResponse()
+        return ClaimLayerResponse(sources=term.images.claim(name, request.image_id, request.digest, node_id))
 
     async def GetNeededImages(self, request: GetNeededImagesRequest, context: Any) -> GetNeededImagesResponse:
         """Raises Unavailable."""
@@ -226,4 +244,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
 
     async def GetImageAccess(self, request: GetImageAccessRequest, context: Any) -> GetImageAccessResponse:
         """Raises Unavailable."""
-        return GetImageAccessResponse(allowed=self._now().may_have(request.node_id, request.image_id))
+        term = self._now()
+        if request.reference:
+            return GetImageAccessResponse(allowed=term.needed(request.node_id, request.reference) is not None)
+        return GetImageAccessResponse(allowed=term.may_have(request.node_id, request.image_id))

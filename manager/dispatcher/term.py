@@ -8,7 +8,6 @@ they need no locks; what has to be durable goes through the two writers.
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from random import Random
 
 import structlog
@@ -20,6 +19,7 @@ from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
 from flota.manager.dispatcher.connection_draining import ConnectionDraining
 from flota.manager.dispatcher.image_holders import ImageHolders
+from flota.manager.dispatcher.image_rights import needed_by
 from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
@@ -28,7 +28,6 @@ from flota.manager.dispatcher.presence import RESTART_WITHIN, Presence
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.status import StatusWriter, Update
-from flota.manager.scheduler.homes import mounting
 from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.rpc.auth.callers import Caller
@@ -251,21 +250,15 @@ class Term:
             or any(self.images.means(reference, image_id) for reference in self._images_of(node_id))
         )
 
+    def needed(self, node_id: str, reference: str) -> ImageReference | None:
+        """The image of that full name, if the node is in the cluster and its tasks need it."""
+        names = needed_by(node_id, self._store) if self._store.nodes.get(node_id) is not None else ()
+        return next((name for name in names if str(name) == reference), None)
+
     def _images_of(self, node_id: str) -> set[str]:
         """What the images of a node's tasks are called: by digest, if there is one, else by name and tag."""
-        found = {self.images.keeping[node_id]} if node_id in self.images.keeping else set()
-        tasks = [*self._store.tasks.by("node", node_id)]
-        for home in self._store.volume_homes.by("target", node_id):
-            # They come with their volume; those of an update have no node yet.
-            services = {task.service_id for task in mounting(home.name, self._store.tasks.by("node", home.node_id))}
-            services.update(service.id for service in map(self._store.services.by_name, home.writers) if service)
-            services.update(service.id for service in self._store.services.by("volume", home.name))
-            tasks += [task for id in services for task in self._store.tasks.by("service", id)]
-        for task in tasks:
-            with suppress(ValueError):
-                name = ImageReference.parse(task.spec.container.image).tagged()
-                found.add(name.digest or str(name))
-        return found
+        kept = {self.images.keeping[node_id]} if node_id in self.images.keeping else set()
+        return kept | {name.digest or str(name) for name in needed_by(node_id, self._store)}
 
     def own_task(self, node_id: str, session_id: str, task_id: str) -> Task:
         """A task of the node. Raises FailedPrecondition, NotFound."""

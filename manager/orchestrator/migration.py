@@ -168,7 +168,7 @@ def _continue(
         return []
     if new.on_trial and not new.room_after:
         return [Group(service.id, update=[wanted(new, _RUNNING, world.now)])]
-    return handed_over
+    return [] if standby.awaits_images(new, [old]) and not _cannot_wait(old, world) else handed_over
 
 
 def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, world: World) -> Group:

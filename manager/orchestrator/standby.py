@@ -1,8 +1,8 @@
 """Stop-first without stopping in vain: the old task runs on until its successor is sure of a node. Pure.
 
-The successor is made first, wanted READY and on standby. When the scheduler has given it a node, or says that it can
-have the old task's (`Task.room_after`), the old task is told to stop; the restart rules start the successor once it
-has. Updates and moves both do it so.
+The successor is made first, wanted READY and on standby. When it has a node and its images there, or the scheduler
+says that it can have the old task's node (`Task.room_after`), the old task is told to stop; the restart rules start the
+successor once it has. Updates and moves both do it so.
 """
 
 from collections.abc import Iterable
@@ -11,6 +11,8 @@ from flota.manager.clock import timestamp
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.slots import World
 from flota.manager.orchestrator.tasks import wanted
+from flota.manager.store import ReadTables
+from flota.specs.task_images import images_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 
@@ -20,13 +22,30 @@ _PREPARED = (TaskState.TASK_STATE_READY, TaskState.TASK_STATE_STARTING, TaskStat
 
 def is_known_to_all(world: World) -> bool:
     """Whether tasks may be on standby: a leader of an older release would start one beside the old task."""
-    cluster = world.cluster
-    return cluster is None or cluster.feature_level >= _SINCE_LEVEL
+    return is_known_in(world.tables)
+
+
+def is_known_in(tables: ReadTables) -> bool:
+    """The same, for a loop that makes no decision about tasks."""
+    return all(cluster.feature_level >= _SINCE_LEVEL for cluster in tables.clusters)
 
 
 def has_place(task: Task) -> bool:
     """Whether the task has a node, or gets one when the task that it replaces has stopped."""
     return task.status.state >= TaskState.TASK_STATE_ASSIGNED or bool(task.room_after)
+
+
+def is_prepared(task: Task) -> bool:
+    """Whether the task has its images and its container, and has not ended."""
+    return task.status.state in _PREPARED
+
+
+def awaits_images(new: Task, others: Iterable[Task]) -> bool:
+    """Whether the task has yet to show that its node gets images which none of the others has there."""
+    if new.status.state < TaskState.TASK_STATE_ASSIGNED or is_prepared(new):
+        return False
+    there = {image for old in others if old.node_id == new.node_id for image in images_of(old.spec)}
+    return not there.issuperset(images_of(new.spec))
 
 
 def tries_volumes(new: Task, others: Iterable[Task]) -> bool:

@@ -8,6 +8,7 @@ each slot went.
   update in progress, takes over the slots where that one was at work before it touches others.
 - stop-first: the old task is told to stop when the new one is sure of a node (standby.py). start-first: when the new
   one has started (started.py), or before that if the old one holds what the new one waits for (a host port, say).
+- In either order it is not told before the new images are on the service's nodes (prefetch.py).
 - More failed or late slots than `max_failure_ratio` of those concerned: pause, or go back to the previous spec. A
   rollback that fails pauses; it is never rolled back.
 - An update is completed only if no slot kept the old version, and the new one ran for the monitor time.
@@ -21,6 +22,7 @@ from flota.manager.orchestrator import replacement, standby, update_status
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import UPDATE, short
 from flota.manager.orchestrator.migration import is_changing, pair_of
+from flota.manager.orchestrator.prefetch import Prefetch
 from flota.manager.orchestrator.restart import stopped_at
 from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
 from flota.manager.orchestrator.stalls import is_excluded, stall_of
@@ -43,8 +45,6 @@ from flota.v1.types_pb2 import NodeState, TaskState, UpdateConfig, UpdateStatus
 
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 _CLOCK_ROUNDING = 0.001
-# The ratio is stored with 32 bits, in which 0.7 is less than 7 / 10.
-_RATIO_ROUNDING = 1e-7
 
 
 def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
@@ -81,6 +81,7 @@ class _Step:
         self.service, self.live, self.dirty, self.resting = service, live, dirty, resting
         self.world, self.decision = world, decision
         self.plan = Plan.of(service)
+        self.prefetch = Prefetch(service, self.plan, world)
         self.verdicts = {
             slot.key: verdict for slot in live if (verdict := judge(service, slot, self.plan, world, decision))
         }
@@ -94,8 +95,10 @@ class _Step:
         plan, by_user = self.plan, update_status.is_paused(self.service)
         concerned = len(self.verdicts.keys() | {slot.key for slot in self.dirty})
         bad = [verdict for verdict in self.verdicts.values() if verdict.is_bad]
-        too_many = bool(bad) and len(bad) / concerned > plan.ratio + _RATIO_ROUNDING
-        if too_many and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
+        new_tasks = ((slot, _newest_clean(self.service, slot, self.world)) for slot in self.dirty)
+        if not by_user and (failure := self.prefetch.failure(new_tasks, concerned, self.decision)):
+            return self._fail(failure, because=f"as {failure}")
+        if plan.is_too_many(len(bad), concerned) and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
             return None if by_user else self._fail_by(bad[0])
         to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
         outcomes = {verdict.outcome for verdict in self.verdicts.values()}
@@ -136,7 +139,10 @@ class _Step:
         if verdict is None or not verdict.is_bad:
             return False
         clean = _newest_clean(self.service, slot, self.world)
-        return verdict.outcome is Outcome.LATE or clean is None or has_no_room(clean)
+        if verdict.outcome is Outcome.LATE or clean is None or has_no_room(clean):
+            return True
+        rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
+        return rejected and _serves(slot) and standby.awaits_images(clean, filter(serves, slot.live))
 
     def _advance(self, to_do: list[Slot], free: int) -> None:
         service, plan, world, decision = self.service, self.plan, self.world, self.decision
@@ -160,6 +166,8 @@ class _Step:
                     under_way = True
             elif pair_of(slot) is not None or (clean.standby and 0 < plan.parallelism <= len(moving)):
                 continue
+            elif self.prefetch.holds(slot, clean):
+                under_way = True
             elif self._may_take_over(slot, clean):
                 decision.groups += replacement.settle(service, slot, clean, world)
                 under_way = True

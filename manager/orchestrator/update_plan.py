@@ -9,6 +9,9 @@ from flota.specs.volume_writers import starts_first
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import UpdateConfig, UpdateStatus
 
+# The ratio is stored with 32 bits, in which 0.7 is less than 7 / 10.
+_RATIO_ROUNDING = 1e-7
+
 
 @dataclass(frozen=True)
 class Plan:
@@ -23,6 +26,10 @@ class Plan:
     action: "UpdateConfig.FailureAction.ValueType"
     ratio: float
     start_first: bool
+
+    def is_too_many(self, failed: int, concerned: int) -> bool:
+        """Whether so many failed slots are more than the update bears."""
+        return failed > 0 and failed / concerned > self.ratio + _RATIO_ROUNDING
 
     @classmethod
     def of(cls, service: Service) -> "Plan":

@@ -73,6 +73,7 @@ def completed(service: Service, now: float, remark: str = "") -> Service:
     state = UpdateStatus.STATE_ROLLBACK_COMPLETED if _goes_back(service) else UpdateStatus.STATE_COMPLETED
     changed = _in_state(service, state, f"{_noun(service)} completed{remark}", now)
     changed.update_status.completed_at.CopyFrom(timestamp(now))
+    changed.update_status.ClearField("prefetch")
     return changed
 
 
@@ -107,6 +108,7 @@ def resumed(service: Service, now: float) -> Service:
     if not status.paused_by_user:
         status.retried_at.CopyFrom(timestamp(now))
         status.failure = status.failed_task_id = ""
+        status.ClearField("prefetch")
     status.paused_by_user = False
     return changed
 

@@ -3,9 +3,10 @@
 Pure over a `NodeSet`, which it updates as it goes. Rank of nodes, as in SwarmKit's manager/scheduler (nodeLess): nodes
 where this service version failed five times in five minutes go last; then fewer tasks of this service first, then
 fewer tasks in all; ties by chance. Unlike there, tasks that are about to be replaced (start-first) do not count: an
-update leaves a service as even as it found it. With the strategy binpack: the fullest node that has room. Spread
-preferences make a tree, one level for each; every level deals tasks so that its branches have equally many of the
-service, counting existing ones, and a branch that is full passes its share on.
+update leaves a service as even as it found it; and their nodes win a tie, as they have fetched the update's image.
+With the strategy binpack: the fullest node that has room. Spread preferences make a tree, one level for each; every
+level deals tasks so that its branches have equally many of the service, counting existing ones, and a branch that is
+full passes its share on.
 
 Speed: what does not depend on tasks (ready, constraints, platform, the tree) is worked out once per kind of demand and
 kept until a node changes. A node's rank is one integer (failures, tasks of the service, tasks in all, place in the
@@ -35,7 +36,9 @@ _ACTIVE = 1 << _PLACE_BITS
 _ACTIVE_BITS = 24
 _OF_SERVICE = 1 << (_PLACE_BITS + _ACTIVE_BITS)
 _FAILURE = 1 << (_PLACE_BITS + _ACTIVE_BITS + 24)
-_PLACE_MASK = _ACTIVE - 1
+# No task of the service is being replaced on the node.
+_ELSEWHERE = _ACTIVE >> 1
+_PLACE_MASK = _ELSEWHERE - 1
 _ONE_MORE = _OF_SERVICE + _ACTIVE
 
 _NODE_LABEL = "node.labels."
@@ -319,7 +322,8 @@ class _Run:
             ]
         leaving = self._nodes.leaving.get(self._demand.service_id)
         if leaving is not None:
-            ranks = [rank - leaving.get(infos[rank & _PLACE_MASK].id, 0) * _ONE_MORE for rank in ranks]
+            counts = (leaving.get(infos[rank & _PLACE_MASK].id, 0) for rank in ranks)
+            ranks = [rank - n * _ONE_MORE if n else rank + _ELSEWHERE for rank, n in zip(ranks, counts, strict=True)]
         of = (self._demand.service_id, self._demand.version)
         if of in self._nodes.failed:
             for at, rank in enumerate(ranks):

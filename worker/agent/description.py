@@ -119,6 +119,7 @@ def describe(
         silent_ports=silent_ports,
         door_faults=door_faults,
         network_devices=network_devices,
+        prefetches_images=True,
     )
 
 

@@ -34,7 +34,13 @@ from flota.rpc.errors import (
     Unsupported,
 )
 from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, SessionMessage
-from flota.v1.images_pb2 import GetImageHoldersResponse
+from flota.v1.images_pb2 import (
+    ClaimLayerRequest,
+    ClaimLayerResponse,
+    GetImageAccessRequest,
+    GetImageHoldersRequest,
+    GetImageHoldersResponse,
+)
 from flota.worker import metrics
 from flota.worker.agent.assignments import Assigned
 from flota.worker.agent.description import Description
@@ -221,13 +227,17 @@ class Membership:
         """The services that name each of these volumes. Raises FlotaError."""
         return await self._now().volume_users(names)
 
-    async def image_holders(self, reference: str) -> GetImageHoldersResponse:
+    async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
         """Which nodes have an image. Raises FlotaError."""
-        return await self._now().image_holders(reference)
+        return await self._now().image_holders(request)
 
-    async def image_access(self, node_id: str, image_id: str) -> bool:
+    async def claim_layer(self, request: ClaimLayerRequest) -> ClaimLayerResponse:
+        """Which nodes to ask for a layer. Raises FlotaError."""
+        return await self._now().claim_layer(request)
+
+    async def image_access(self, request: GetImageAccessRequest) -> bool:
         """Whether another node may have an image of this one. Raises FlotaError."""
-        return await self._now().image_access(node_id, image_id)
+        return await self._now().image_access(request)
 
     async def attach_network(self, request: AttachNetworkRequest) -> str:
         """A place on a network for a container of this node: its task's id. Raises FlotaError."""

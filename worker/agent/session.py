@@ -31,6 +31,8 @@ from flota.v1.dispatcher_pb2 import (
 )
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.images_pb2 import (
+    ClaimLayerRequest,
+    ClaimLayerResponse,
     GetImageAccessRequest,
     GetImageHoldersRequest,
     GetImageHoldersResponse,
@@ -149,14 +151,16 @@ class Session:
         answer = await reply(self._stub.GetVolumeUsers(GetVolumeUsersRequest(names=names), timeout=_FIRST_WORD_LIMIT))
         return {name: list(users.services) for name, users in answer.users.items()}
 
-    async def image_holders(self, reference: str) -> GetImageHoldersResponse:
-        """Which nodes have an image, by its id or a name with its tag. Raises FlotaError."""
-        request = GetImageHoldersRequest(reference=reference)
+    async def image_holders(self, request: GetImageHoldersRequest) -> GetImageHoldersResponse:
+        """Which nodes have an image. Raises FlotaError."""
         return await reply(self._stub.GetImageHolders(request, timeout=_FIRST_WORD_LIMIT))
 
-    async def image_access(self, node_id: str, image_id: str) -> bool:
+    async def claim_layer(self, request: ClaimLayerRequest) -> ClaimLayerResponse:
+        """Which nodes to ask for a layer. Raises FlotaError."""
+        return await reply(self._stub.ClaimLayer(request, timeout=_FIRST_WORD_LIMIT))
+
+    async def image_access(self, request: GetImageAccessRequest) -> bool:
         """Whether another node may have an image of this one. Raises FlotaError."""
-        request = GetImageAccessRequest(node_id=node_id, image_id=image_id)
         return (await reply(self._stub.GetImageAccess(request, timeout=_FIRST_WORD_LIMIT))).allowed
 
     async def attach_network(self, request: AttachNetworkRequest) -> str:

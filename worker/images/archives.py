@@ -6,11 +6,12 @@ against their digests here; a layer is checked when it is unpacked, against its 
 
 import hashlib
 import re
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from flota.v1.image_references import ImageReference
+from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.contents import Contents
@@ -38,8 +39,8 @@ class FoundImage:
     manifest: bytes = b""
     # The index it was chosen from, if any: proves the first of the digests.
     index: bytes = b""
-    # Waits until a layer that is still being fetched can be opened; None = all can.
-    arrival: Callable[[int], Awaitable[None]] | None = None
+    # The layers that are still being fetched, by number: they can be opened when they are verified.
+    arriving: Mapping[int, ArrivingLayer] = field(default_factory=dict)
 
     @property
     def id(self) -> str:

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from flota.rpc.errors import InvalidArgument
+from flota.specs.rules.images import same_registry
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import (
     CheckRegistryAuthRequest,
@@ -24,6 +25,8 @@ from flota.v1.local_pb2 import (
     ListImagesResponse,
     LoadImageRequest,
     LoadImageResponse,
+    PrefetchImagesRequest,
+    PrefetchImagesResponse,
     PruneImagesRequest,
     PruneImagesResponse,
     PullImageMessage,
@@ -45,6 +48,7 @@ from flota.worker.images.errors import ImageNotFound
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Progress
+from flota.worker.images.pull_policy import no_credentials
 from flota.worker.images.store import ImageStore
 from flota.worker.labels import has_labels
 
@@ -99,6 +103,18 @@ class ImageCalls(EventSource):
         """Raises ImageNotFound, Unavailable, ResourceExhausted."""
         await self.image_store.keep(request.reference, request.image_id)
         return KeepImageResponse()
+
+    async def PrefetchImages(self, request: PrefetchImagesRequest, context: Any) -> PrefetchImagesResponse:
+        """Raises like PullImage."""
+
+        async def credentials() -> str:
+            return request.registry_auth
+
+        for reference in request.references:
+            shown = credentials if same_registry(reference, request.references[0]) else no_credentials
+            await self.image_store.refresh(reference, shown)
+            await self.image_store.provide(reference, shown)
+        return PrefetchImagesResponse()
 
     async def PushImage(self, request: PushImageRequest, context: Any) -> AsyncIterator[PushImageMessage]:
         """Raises ImageNotFound, InvalidArgument, FailedPrecondition, PullRefused, RegistryUnavailable."""

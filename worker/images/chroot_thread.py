@@ -7,7 +7,7 @@ import ctypes
 import os
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -29,20 +29,13 @@ sys.meta_path.insert(0, _NoImports)
 
 
 @contextmanager
-def confined(directory: Path, lowers: Sequence[Path] = ()) -> Iterator[list[int]]:
-    """Make `directory` this thread's root permanently. Yields descriptors of `lowers`, the last first."""
-    below: list[int] = []
-    try:
-        for lower in reversed(lowers):
-            below.append(os.open(lower, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC))
-        if _libc.unshare(_CLONE_FS) != 0:
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number), "unshare")
-        _here.confined = True
-        os.chroot(directory)
-        os.chdir("/")
-        os.umask(0)
-        yield below
-    finally:
-        for descriptor in below:
-            os.close(descriptor)
+def confined(directory: Path) -> Iterator[None]:
+    """Make `directory` this thread's root permanently."""
+    if _libc.unshare(_CLONE_FS) != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number), "unshare")
+    _here.confined = True
+    os.chroot(directory)
+    os.chdir("/")
+    os.umask(0)
+    yield

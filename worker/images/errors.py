@@ -31,6 +31,14 @@ class BadLayer(Exception):
     """A layer cannot be unpacked; becomes a BadImage. The message is for users and names the entry."""
 
 
+class Withdrawn(Unavailable):
+    """A layer cannot be read any further while it arrives. `damaged`: what was read of it is wrong."""
+
+    def __init__(self, message: str, *, damaged: bool = False) -> None:
+        super().__init__(message)
+        self.damaged = damaged
+
+
 class ImageInUse(FailedPrecondition):
     """The image cannot be removed. The message is for users."""
 
@@ -41,6 +49,10 @@ class PullRefused(PermissionDenied):
     def __init__(self, message: str, said: str = "") -> None:
         super().__init__(message)
         self.said = said
+
+
+class RegistryBlocked(PullRefused):
+    """This node is configured not to pull from the registry. The message is for users."""
 
 
 class RegistryUnavailable(Unavailable):

@@ -7,6 +7,9 @@
 A layer is identified by its chain id (OCI image-spec, config.md): the digest of itself and of all layers below it. It
 is moved into place only after its content matched the digest in the image. A directory that the index does not name is
 left over from a crash or a deletion, and is deleted when found. A layer needed by two callers at once is unpacked once.
+
+Layers that are still arriving are unpacked meanwhile, side by side: one waits for those below it only if it needs a
+file of theirs. A failure may be the fault of data that was not verified yet: the layer is unpacked again when it is.
 """
 
 import asyncio
@@ -15,30 +18,38 @@ import secrets
 import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import Executor
-from contextlib import asynccontextmanager, contextmanager
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, suppress
 from io import IOBase
 from pathlib import Path
 
 import structlog
 
-from flota.base.background import to_the_end
-from flota.rpc.errors import Unavailable
+from flota.base.background import TaskGroup, to_the_end
+from flota.rpc.errors import FlotaError, Unavailable
 from flota.worker import private_directories
 from flota.worker.images.archives import FoundImage
+from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.compression import Readable, plain
-from flota.worker.images.errors import BadImage, BadLayer
+from flota.worker.images.errors import BadImage, BadLayer, Withdrawn
 from flota.worker.images.index import LayerRecord
 from flota.worker.images.metrics import UNPACKED
-from flota.worker.images.unpack import total_size, unpack
+from flota.worker.images.unpack import LateLowers, total_size, unpack
 from flota.worker.runtime import processes
 
 _log = structlog.get_logger("images")
 # Layers unpacked at once: more would only wait for the disk and the processors.
 _AT_ONCE = 2
+# Layers unpacked while they arrive; they mostly wait for data. Further ones are unpacked when they are complete.
+_EARLY = 8
 _DELETION_LIMIT = 3600.0
 # Seconds for which the layers of a failed pull are kept.
 _RETRY_PERIOD = 600.0
+
+# The tasks that provide the layers below one, lowest first; each gives its directory's name.
+_Below = Sequence[asyncio.Task[str]]
+_Lowers = Sequence[Path] | LateLowers
+_Tar = AbstractContextManager[Readable]
 
 
 def chain_ids(diff_ids: Sequence[str]) -> list[str]:
@@ -67,6 +78,8 @@ class Layers:
         self._pinned: Counter[str] = Counter()
         self._unpacking: dict[str, asyncio.Future[None]] = {}
         self._places = asyncio.Semaphore(_AT_ONCE)
+        self._early_places = _EARLY
+        self._early_threads = ThreadPoolExecutor(_EARLY, "unpacking")
         self._to_delete: list[Path] = []
         self._deleting: asyncio.Task[None] | None = None
         self._stopping = threading.Event()
@@ -89,6 +102,7 @@ class Layers:
     async def stop(self) -> None:
         """Unpacking ends with Unavailable; deletion continues at the next start."""
         self._stopping.set()
+        await asyncio.get_running_loop().run_in_executor(None, self._early_threads.shutdown)
         for handle in self._unpin_timers:
             handle.cancel()
         if self._deleting is not None:
@@ -140,9 +154,14 @@ class Layers:
         """
         chain = chain_ids(image.config.diff_ids)
         with self.pinned(chain):
-            for number, chain_id in enumerate(chain):
-                below = [self.directory / self._records[one].directory for one in chain[:number]]
-                await self._provide(image, number, chain_id, below)
+            try:
+                async with TaskGroup() as group:
+                    below: list[asyncio.Task[str]] = []
+                    for number, chain_id in enumerate(chain):
+                        below.append(group.create_task(self._provide(image, number, chain_id, tuple(below))))
+            except BaseExceptionGroup as errors:
+                # The first error is the cause; the other tasks were cancelled.
+                raise errors.exceptions[0] from None
             yield {chain_id: self._records[chain_id] for chain_id in chain}
 
     def collect(self) -> list[str]:
@@ -160,30 +179,74 @@ class Layers:
         if self._deleting is not None:
             await asyncio.wait([self._deleting])
 
-    async def _provide(self, image: FoundImage, number: int, chain_id: str, below: Sequence[Path]) -> None:
-        if chain_id not in self._records and image.arrival is not None:
-            await image.arrival(number)
+    async def _provide(self, image: FoundImage, number: int, chain_id: str, below: _Below) -> str:
+        """The name of the layer's directory, once it and all below it are complete."""
+        diff_id, arriving = image.config.diff_ids[number], image.arriving.get(number)
+        if arriving is not None:
+            await arriving.begun()
+            async with self._exclusively(chain_id):
+                if chain_id not in self._records and self._early_places:
+                    await self._unpack_early(arriving, diff_id, chain_id, below)
+            await arriving.verified()
+        lowers = [self.directory / name for name in await _names(below)]
+        async with self._exclusively(chain_id):
+            if chain_id not in self._records:
+                async with self._places:
+                    unpacking = self._record(chain_id, self._threads, diff_id, _tar_of(image.layers[number]), lowers)
+                    # A thread cannot be interrupted, and its result must be recorded.
+                    await to_the_end(unpacking)
+        return self._records[chain_id].directory
+
+    @asynccontextmanager
+    async def _exclusively(self, chain_id: str) -> AsyncIterator[None]:
+        """One caller at a time unpacks a layer. If it fails, the next tries with its own source."""
         while (pending := self._unpacking.get(chain_id)) is not None:
-            # If the other caller fails, this one tries with its own source.
             await asyncio.wait([pending])
-        if chain_id in self._records:
-            return
         self._unpacking[chain_id] = done = asyncio.get_running_loop().create_future()
         try:
-            async with self._places:
-                # A thread cannot be interrupted, and its result must be recorded.
-                await to_the_end(self._unpack_layer(image, number, chain_id, below))
+            yield
         finally:
             del self._unpacking[chain_id]
             done.set_result(None)
 
-    async def _unpack_layer(self, image: FoundImage, number: int, chain_id: str, below: Sequence[Path]) -> None:
-        diff_id, opener = image.config.diff_ids[number], image.layers[number]
+    async def _unpack_early(self, layer: ArrivingLayer, diff_id: str, chain_id: str, below: _Below) -> None:
+        """Try to unpack a layer while it arrives."""
+        stop = threading.Event()
+        names: Future[list[str]] = Future()
+
+        async def tell_names() -> None:
+            # A failure below is reported by that layer's own task.
+            with suppress(FlotaError, OSError):
+                names.set_result(await _names(below))
+
+        lowers = LateLowers(self.directory, names.result)
+        self._early_places -= 1
+        telling = asyncio.create_task(tell_names())
+        unpacking = asyncio.create_task(
+            self._record(chain_id, self._early_threads, diff_id, layer.unpacking(stop), lowers)
+        )
+        try:
+            await asyncio.wait([unpacking])
+        finally:
+            stop.set()
+            telling.cancel()
+            if not names.done():
+                names.set_exception(Withdrawn("the layers below were given up"))
+            await to_the_end(asyncio.wait([unpacking, telling]))
+            self._early_places += 1
+            failure = unpacking.exception()
+        if isinstance(failure, FlotaError | OSError):
+            self._delete()
+            await self.until_deleted()
+        elif failure is not None:
+            raise failure
+
+    async def _record(self, chain_id: str, threads: Executor, diff_id: str, tar: _Tar, below: _Lowers) -> None:
         loop = asyncio.get_running_loop()
-        self._records[chain_id] = await loop.run_in_executor(self._threads, self._unpack, diff_id, opener, below)
+        self._records[chain_id] = await loop.run_in_executor(threads, self._unpack, diff_id, tar, below)
         UNPACKED.inc()
 
-    def _unpack(self, diff_id: str, opener: Callable[[], Readable], below: Sequence[Path]) -> LayerRecord:
+    def _unpack(self, diff_id: str, tar: _Tar, below: _Lowers) -> LayerRecord:
         name = secrets.token_hex(6)
         incoming = self.incoming / name
         incoming.mkdir()
@@ -191,8 +254,8 @@ class Layers:
         incoming.chmod(0o755)
         recipe = self.recipes / name
         try:
-            with _opened(opener) as packed, recipe.open("wb") as file:
-                made = unpack(_Stoppable(plain(packed), self._stopping), incoming, below, file)
+            with tar as source, recipe.open("wb") as file:
+                made = unpack(_Stoppable(source, self._stopping), incoming, below, file)
             if made.diff_id != diff_id:
                 raise BadLayer(f"it is damaged: its digest is {made.diff_id}")
             incoming.rename(self.directory / name)
@@ -220,12 +283,20 @@ class Layers:
                     _log.warning("cannot delete old layers", error=done.output)
 
 
+async def _names(below: _Below) -> list[str]:
+    """Wait for the layers below; the last is complete only when all are."""
+    if below:
+        # Unlike awaiting the task, this does not pass a cancellation on to it.
+        await asyncio.wait([below[-1]])
+    return [one.result() for one in below]
+
+
 @contextmanager
-def _opened(opener: Callable[[], Readable]) -> Iterator[Readable]:
-    """Open a source and close it afterwards if it can be closed, even while an exception still refers to it."""
+def _tar_of(opener: Callable[[], Readable]) -> Iterator[Readable]:
+    """The plain tar of a source, which is closed afterwards if it can be, even while an exception refers to it."""
     source = opener()
     try:
-        yield source
+        yield plain(source)
     finally:
         if isinstance(source, IOBase):
             source.close()

@@ -2,41 +2,35 @@
 
     tag ──► (index: the entry for this platform) manifest ──► configuration ──► missing layers
 
-Layers are fetched several at a time. Each is unpacked as soon as it is complete and verified, while others are still
-being fetched; layers in the store are not fetched again. An interrupted pull leaves its complete and partial layers for
-the next one to resume. Images that only other nodes have are copied from them in the same way.
+transfer.py fetches and unpacks the missing layers. Images that only other nodes have are copied from them in the same
+way.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from flota.base.background import TaskGroup, cancel, to_the_end
-from flota.base.notifier import Notifier
+from flota.base.background import cancel
 from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
-from flota.worker.images.archives import FoundImage, Manifest, choose, descriptor_digest, digest_of, made
+from flota.worker.images.archives import Manifest, choose, descriptor_digest, digest_of, made
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig
-from flota.worker.images.errors import BadImage, PullRefused, RegistryUnavailable
-from flota.worker.images.layers import Layers, chain_ids
+from flota.worker.images.errors import BadImage
+from flota.worker.images.layers import Layers
 from flota.worker.images.metrics import PULL, PULLS
 from flota.worker.images.platforms import MachinePlatform
-from flota.worker.images.progress import Progress, Report, Transfer
+from flota.worker.images.progress import Progress, Report
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.registry.partial_blobs import PartialBlobs
+from flota.worker.images.transfer import Store, Transfers
 
 if TYPE_CHECKING:
-    from flota.worker.images.nodes.fetching import OtherNodes, Source
+    from flota.worker.images.nodes.fetching import OtherNodes
     from flota.worker.images.registry.repository import Repository
 
-# Concurrent layers of one image: more would share the same bandwidth, fewer leave it idle while one is slow to begin.
-_AT_ONCE = 4
-
-Store = Callable[[FoundImage], Coroutine[Any, Any, str]]
 _Work = Callable[[Report], Coroutine[Any, Any, str]]
 # The image's name, the credentials or its id, and the platform.
 _Key = tuple[str, str, MachinePlatform]
@@ -62,10 +56,8 @@ class Puller:
         store: Store,
     ) -> None:
         self._registries = registries
-        self._layers = layers
         self._platform = platform
-        self._partial_blobs = partial_blobs
-        self._store = store
+        self.transfers = Transfers(layers, partial_blobs, store)
         self._pulls: dict[_Key, _Pull] = {}
         self._tasks: set[asyncio.Task[str]] = set()
         self._stopping = False
@@ -77,11 +69,15 @@ class Puller:
         """
         return await self._share((str(name), auth, platform), report, partial(self._pull, name, auth, platform))
 
-    async def copy(self, name: ImageReference, image_id: str, nodes: "OtherNodes", report: Report) -> str:
-        """Copy the image of that id from other nodes. Raises NodesUnavailable, Unavailable, OSError."""
-        return await self._share(
-            (str(name), image_id, self._platform), report, partial(self._copy, name, image_id, nodes)
-        )
+    async def copy(
+        self, name: ImageReference, image_id: str, nodes: "OtherNodes", report: Report, *, or_pulled: bool = False
+    ) -> str:
+        """Copy the image of that id from other nodes; `or_pulled` as it was found with.
+
+        Raises NodesUnavailable, Unavailable, OSError.
+        """
+        work = partial(self._copy, name, image_id, nodes, or_pulled)
+        return await self._share((str(name), image_id, self._platform), report, work)
 
     async def _share(self, key: "_Key", report: Report, work: "_Work") -> str:
         """Do `work` once for all concurrent callers with the same key."""
@@ -140,18 +136,20 @@ class Puller:
             configuration = await repository.configuration(manifest.config)
             if digest_of(configuration) != manifest.config:
                 raise BadImage(f"{name.familiar} is damaged: its configuration's digest is {digest_of(configuration)}")
-            arrival = _Arrival(manifest.layers, manifest.sizes, report, self._partial_blobs)
-            image = made(configuration, arrival.openers(), names=(name,), digests=digests, manifest=manifest.data)
-            image_id = await self._complete(repository, replace(image, index=index), arrival)
+            blobs = list(zip(manifest.layers, manifest.sizes, strict=True))
+            image = made(configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest.data)
+            image_id = await self.transfers.complete(repository, replace(image, index=index), blobs, report)
             report(Progress(f"Digest: {digests[0]}"))
             return image_id
 
-    async def _copy(self, name: ImageReference, image_id: str, nodes: "OtherNodes", report: Report) -> str:
+    async def _copy(
+        self, name: ImageReference, image_id: str, nodes: "OtherNodes", or_pulled: bool, report: Report
+    ) -> str:
         """Copy from other nodes, which send layers uncompressed."""
         asked = name.digest or str(name)
         if name.digest:
             name = replace(name, tag="")
-        async with nodes.source(asked, image_id) as source:
+        async with nodes.source(asked, image_id, or_pulled=or_pulled) as source:
             report(Progress(f"Copying {name.familiar_name} from other nodes"))
             there = await source.describe()
             try:
@@ -160,21 +158,13 @@ class Puller:
                 raise BadImage(f"the image's configuration: {error}") from None
             if len(diff_ids) != len(there.layer_sizes):
                 raise BadImage(f"image {image_id} has {len(diff_ids)} layers, another node {len(there.layer_sizes)}")
-            arrival = _Arrival(diff_ids, there.layer_sizes, report, self._partial_blobs)
+            blobs = list(zip(diff_ids, there.layer_sizes, strict=True))
             # An image that is in no registry is known by its id.
             digests = tuple(map(digest_of, there.manifests)) or ((image_id,) if name.digest else ())
             manifest = there.manifests[-1] if there.manifests else b""
-            image = made(there.configuration, arrival.openers(), names=(name,), digests=digests, manifest=manifest)
+            image = made(there.configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest)
             index = there.manifests[0] if len(there.manifests) > 1 else b""
-            return await self._complete(source, replace(image, index=index), arrival)
-
-    async def _complete(self, source: "Repository | Source", image: FoundImage, arrival: "_Arrival") -> str:
-        """Fetch the missing layers and store the image."""
-        chain = chain_ids(image.config.diff_ids)
-        with self._layers.pinned(chain):
-            missing = [number for number, chain_id in enumerate(chain) if chain_id not in self._layers]
-            arrival.expect(missing)
-            return await (self._fetch(source, image, arrival) if missing else self._store(image))
+            return await self.transfers.complete(source, replace(image, index=index), blobs, report)
 
     async def _manifest(
         self, repository: "Repository", name: ImageReference, platform: MachinePlatform
@@ -197,86 +187,6 @@ class Puller:
             raise BadImage(f"{name.familiar} is damaged: the digest of what the registry has is {digest}")
         return Manifest(data, digest)
 
-    async def _fetch(self, source: "Repository | Source", image: FoundImage, arrival: "_Arrival") -> str:
-        """Fetch and unpack at the same time."""
-        keep = False
-        self._partial_blobs.hold(arrival.wanted)
-        try:
-            try:
-                async with TaskGroup() as group:
-                    places = asyncio.Semaphore(_AT_ONCE)
-                    for digest in arrival.wanted:
-                        group.create_task(self._layer(source, digest, arrival, places))
-                    stored = group.create_task(self._store(replace(image, arrival=arrival.wait)))
-            except BaseExceptionGroup as errors:
-                # The first error is the cause; the other tasks were cancelled.
-                raise errors.exceptions[0] from None
-            return stored.result()
-        except RegistryUnavailable:
-            self._layers.keep_for_retry(chain_ids(image.config.diff_ids))
-            keep = True
-            raise
-        except (Unavailable, PullRefused, asyncio.CancelledError):
-            # A retry resumes from the partial layers; after other errors they are useless.
-            keep = True
-            raise
-        finally:
-            await to_the_end(self._partial_blobs.release(arrival.wanted, keep=keep))
 
-    async def _layer(
-        self, source: "Repository | Source", digest: str, arrival: "_Arrival", places: asyncio.Semaphore
-    ) -> None:
-        async with places:
-            await source.layer(self._partial_blobs, digest, arrival.size(digest), partial(arrival.note, digest))
-        arrival.finish(digest)
-
-
-class _Arrival:
-    """The layers of an image being fetched: wakes up waiters, and reports progress."""
-
-    def __init__(
-        self, layers: Sequence[str], sizes: Sequence[int], report: Report, partial_blobs: PartialBlobs
-    ) -> None:
-        self._partial_blobs = partial_blobs
-        self._layers = layers
-        self._sizes = dict(zip(layers, sizes, strict=True))
-        self._transfer = Transfer("Downloading", report)
-        # Digests of the missing layers, lowest first.
-        self.wanted: list[str] = []
-        self._complete: set[str] = set()
-        self._changes = Notifier()
-
-    def openers(self) -> list[Callable[[], Readable]]:
-        """A function for each layer that opens its file."""
-        return [partial(_open, self._partial_blobs.path(digest)) for digest in self._layers]
-
-    def expect(self, missing: list[int]) -> None:
-        """Set which layers to fetch, by number."""
-        self.wanted = list(dict.fromkeys(self._layers[number] for number in missing))
-        self._transfer.sizes = {digest: self._sizes[digest] for digest in self.wanted}
-        for digest in dict.fromkeys(self._layers):
-            if digest not in self.wanted:
-                self._transfer.say(digest, "Already exists")
-
-    def size(self, digest: str) -> int:
-        """Size in bytes from the manifest; 0 = unknown."""
-        return self._sizes[digest]
-
-    def note(self, digest: str, size: int, words: str) -> None:
-        """Note the bytes received of a layer, and pass on a message if there is one."""
-        self._transfer.note(digest, size, words)
-
-    def finish(self, digest: str) -> None:
-        """Mark a layer as complete and verified."""
-        self._transfer.done[digest] = self._sizes[digest]
-        self._complete.add(digest)
-        self._transfer.say(digest, "Download complete")
-        self._changes.notify()
-
-    async def wait(self, number: int) -> None:
-        """Wait until a layer is complete."""
-        await self._changes.wait_for(lambda: self._layers[number] in self._complete)
-
-
-def _open(path: Path) -> Readable:
-    return path.open("rb", buffering=0)
+def _absent() -> Readable:
+    raise AssertionError("a layer is opened that is neither in the store nor fetched")

@@ -6,7 +6,14 @@ from typing import TYPE_CHECKING
 
 from flota.rpc.errors import FlotaError
 from flota.worker.images.catalogue import StoredImage, parse_name
-from flota.worker.images.errors import ImageNotFound, RegistryUnavailable, RegistryUnreachable, as_api_errors
+from flota.worker.images.errors import (
+    ImageNotFound,
+    PullRefused,
+    RegistryBlocked,
+    RegistryUnavailable,
+    RegistryUnreachable,
+    as_api_errors,
+)
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Report, ignore
@@ -29,8 +36,15 @@ class Sources:
         self._registries = registries
         self._puller = puller
         self._platform = platform
-        # The other nodes of the cluster, while this node is in one.
-        self.nodes: OtherNodes | None = None
+
+    @property
+    def nodes(self) -> "OtherNodes | None":
+        """The other nodes of the cluster, while this node is in one."""
+        return self._puller.transfers.nodes
+
+    @nodes.setter
+    def nodes(self, nodes: "OtherNodes | None") -> None:
+        self._puller.transfers.nodes = nodes
 
     async def fetch(self, reference: str, auth: str) -> StoredImage:
         """Get a task's image from other nodes or from its registry. Raises what `pull` does."""
@@ -39,7 +53,10 @@ class Sources:
             return copied
         try:
             return await self.pull(reference, auth)
-        except RegistryUnavailable as error:
+        except (RegistryUnavailable, PullRefused) as error:
+            if isinstance(error, RegistryBlocked) or (isinstance(error, PullRefused) and not auth):
+                # No credentials have expired.
+                raise
             # Other nodes may have the registry's image.
             with suppress(FlotaError):
                 if (copied := await self._from_nodes(reference, auth, registry_is_away=True)) is not None:
@@ -55,7 +72,7 @@ class Sources:
         """Pull the image of that name from its registry; a digest that this node has is not pulled again.
 
         `auth` is Docker's X-Registry-Auth, `report` gets progress messages, `platform` is this node's if None. Raises
-        ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
+        ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryBlocked, RegistryUnavailable, ResourceExhausted.
         """
         name = parse_name(reference)
         if name.digest and platform is None:
@@ -66,14 +83,15 @@ class Sources:
         return self._index.catalogue.find(image_id).image
 
     async def _from_nodes(self, reference: str, auth: str, *, registry_is_away: bool = False) -> StoredImage | None:
-        """Copy an image that is in no registry, or in an unreachable one, from other nodes; None if they have none of
-        that name.
+        """Copy an image that is in no registry, or in one that does not serve it now, from other nodes; None if they
+        have none of that name.
 
         Raises NodesUnavailable, Unavailable, ResourceExhausted.
         """
         name = parse_name(reference)
-        there = await self.nodes.find(name.digest or str(name)) if self.nodes is not None else None
-        if there is None or not there.holders or self.nodes is None:
+        nodes = self.nodes
+        there = await nodes.find(name.digest or str(name), or_pulled=registry_is_away) if nodes is not None else None
+        if there is None or not there.holders or nodes is None:
             return None
         if name.digest not in ("", there.id) and not registry_is_away:
             # The digest is a registry's.
@@ -84,5 +102,5 @@ class Sources:
                     await resolve(self._registries, name, auth)
                     return None
         with as_api_errors():
-            image_id = await self._puller.copy(name, there.id, self.nodes, ignore)
+            image_id = await self._puller.copy(name, there.id, nodes, ignore, or_pulled=registry_is_away)
         return self._index.catalogue.find(image_id).image

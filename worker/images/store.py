@@ -89,7 +89,7 @@ class ImageStore:
         self._sources = Sources(self._index, self._registries, self._puller, self._platform)
         self._policy = PullPolicy(self._index, self._registries, self._sources, self._platform, self)
         self._collecting: asyncio.Task[None] | None = None
-        self.shared = SharedImages(self._index, self._layers, self._saving)
+        self.shared = SharedImages(self._index, self._layers, self._saving, self._puller.transfers.offers)
 
     @property
     def nodes(self) -> "OtherNodes | None":

@@ -18,9 +18,11 @@ import shutil
 import stat
 import tarfile
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import cache
 from pathlib import Path
 from queue import Queue
 from typing import Any, BinaryIO, TypeVar
@@ -60,8 +62,16 @@ class Unpacked:
     tar_size: int
 
 
+@dataclass(frozen=True)
+class LateLowers:
+    """Layers below that may be incomplete yet. `names` waits for them: directories in `parent`, lowest first."""
+
+    parent: Path
+    names: Callable[[], Sequence[str]]
+
+
 def unpack(
-    tar: Readable, directory: Path, lowers: Sequence[Path] = (), recipe_file: BinaryIO | None = None
+    tar: Readable, directory: Path, lowers: Sequence[Path] | LateLowers = (), recipe_file: BinaryIO | None = None
 ) -> Unpacked:
     """Unpack a plain tar into an empty directory. `lowers` are the layers below it, lowest first.
 
@@ -76,7 +86,7 @@ def unpack(
     def take() -> None:
         stream = ChunkStream(chunks, tar_split.Writer(recipe_file) if recipe_file is not None else None)
         try:
-            with confined(directory, lowers) as below:
+            with _descriptors(lowers) as below, confined(directory):
                 sizes.append(_Layer(stream, below).unpack())
                 stream.finish()
         except Exception as error:  # noqa: BLE001 - raised again by the thread that waits
@@ -101,6 +111,24 @@ def unpack(
     return Unpacked(f"sha256:{digest.hexdigest()}", sizes[0], length)
 
 
+@contextmanager
+def _descriptors(lowers: Sequence[Path] | LateLowers) -> Iterator[Callable[[], list[int]]]:
+    """A function that gives descriptors of the layers, the last first; also to a thread that is confined by then."""
+    with ExitStack() as stack:
+
+        def opened(path: Path | str, parent: int | None = None) -> int:
+            descriptor = os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=parent)
+            stack.callback(os.close, descriptor)
+            return descriptor
+
+        if isinstance(lowers, LateLowers):
+            parent, names = opened(lowers.parent), lowers.names
+            yield cache(lambda: [opened(name, parent) for name in reversed(names())])
+        else:
+            below = [opened(lower) for lower in reversed(lowers)]
+            yield lambda: below
+
+
 def total_size(directory: Path | str) -> int:
     """Bytes of all files in a directory; a file with several hard links counts once. Blocks."""
     total = 0
@@ -122,7 +150,7 @@ def total_size(directory: Path | str) -> int:
 class _Layer:
     """The layer being unpacked. All paths are relative to the current directory, which is the thread's root."""
 
-    def __init__(self, stream: ChunkStream, below: list[int]) -> None:
+    def __init__(self, stream: ChunkStream, below: Callable[[], list[int]]) -> None:
         self._stream = stream
         self._below = below
         # Directories that exist, made by this class or reached through a link.
@@ -325,7 +353,7 @@ class _Layer:
 
     def _inherit(self, path: str) -> None:
         """Copy the attributes of a directory without an entry from the layers below."""
-        found = find_below(self._below, path, self._opaque)
+        found = find_below(self._below(), path, self._opaque)
         if found is None:
             return
         folder, name = found
@@ -342,7 +370,7 @@ class _Layer:
 
     def _copy_from_below(self, target: str, path: str) -> None:
         """Make a hard link to a lower layer's file as a copy of it, as overlayfs does when it copies up."""
-        found = find_below(self._below, target, self._opaque)
+        found = find_below(self._below(), target, self._opaque)
         if found is None:
             raise ValueError(f"a hard link to {target!r}, which is not there")
         folder, name = found

@@ -247,6 +247,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.FromString,
                 _registered_method=True)
+        self.ClaimLayer = channel.unary_unary(
+                '/flota.v1.Dispatcher/ClaimLayer',
+                request_serializer=flota_dot_v1_dot_images__pb2.ClaimLayerRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_images__pb2.ClaimLayerResponse.FromString,
+                _registered_method=True)
         self.GetVolumeUsers = channel.unary_unary(
                 '/flota.v1.Dispatcher/GetVolumeUsers',
                 request_serializer=flota_dot_v1_dot_dispatcher__pb2.GetVolumeUsersRequest.SerializeToString,
@@ -357,6 +362,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ClaimLayer(self, request, context):
+        """The caller begins to fetch a layer of a registry for a task: which nodes to ask for it. It is named to later callers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetVolumeUsers(self, request, context):
         """Which of its volumes a node must not remove.
         """
@@ -440,6 +452,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.GetImageHolders,
                     request_deserializer=flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.FromString,
                     response_serializer=flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.SerializeToString,
+            ),
+            'ClaimLayer': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClaimLayer,
+                    request_deserializer=flota_dot_v1_dot_images__pb2.ClaimLayerRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_images__pb2.ClaimLayerResponse.SerializeToString,
             ),
             'GetVolumeUsers': grpc.unary_unary_rpc_method_handler(
                     servicer.GetVolumeUsers,
@@ -781,6 +798,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/GetImageHolders',
             flota_dot_v1_dot_images__pb2.GetImageHoldersRequest.SerializeToString,
             flota_dot_v1_dot_images__pb2.GetImageHoldersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClaimLayer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/ClaimLayer',
+            flota_dot_v1_dot_images__pb2.ClaimLayerRequest.SerializeToString,
+            flota_dot_v1_dot_images__pb2.ClaimLayerResponse.FromString,
             options,
             channel_credentials,
             insecure,

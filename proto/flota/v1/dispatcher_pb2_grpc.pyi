@@ -141,6 +141,8 @@ class DispatcherStub:
     GetRegistryAuth: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetRegistryAuthRequest, _dispatcher_pb2.GetRegistryAuthResponse]
     GetImageHolders: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetImageHoldersRequest, _images_pb2.GetImageHoldersResponse]
     """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need."""
+    ClaimLayer: _grpc.UnaryUnaryMultiCallable[_images_pb2.ClaimLayerRequest, _images_pb2.ClaimLayerResponse]
+    """The caller begins to fetch a layer of a registry for a task: which nodes to ask for it. It is named to later callers."""
     GetVolumeUsers: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]
     """Which of its volumes a node must not remove."""
     GetNeededImages: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]
@@ -188,6 +190,8 @@ class DispatcherAsyncStub(DispatcherStub):
     GetRegistryAuth: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetRegistryAuthRequest, _dispatcher_pb2.GetRegistryAuthResponse]  # type: ignore[assignment]
     GetImageHolders: _aio.UnaryUnaryMultiCallable[_images_pb2.GetImageHoldersRequest, _images_pb2.GetImageHoldersResponse]  # type: ignore[assignment]
     """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need."""
+    ClaimLayer: _aio.UnaryUnaryMultiCallable[_images_pb2.ClaimLayerRequest, _images_pb2.ClaimLayerResponse]  # type: ignore[assignment]
+    """The caller begins to fetch a layer of a registry for a task: which nodes to ask for it. It is named to later callers."""
     GetVolumeUsers: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.GetVolumeUsersRequest, _dispatcher_pb2.GetVolumeUsersResponse]  # type: ignore[assignment]
     """Which of its volumes a node must not remove."""
     GetNeededImages: _aio.UnaryUnaryMultiCallable[_images_pb2.GetNeededImagesRequest, _images_pb2.GetNeededImagesResponse]  # type: ignore[assignment]
@@ -304,6 +308,14 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.GetImageHoldersResponse, _abc.Awaitable[_images_pb2.GetImageHoldersResponse]]:
         """Which nodes have an image, as far as they have told this leader. A worker is told of images that its tasks need."""
+
+    @_abc_1.abstractmethod
+    def ClaimLayer(
+        self,
+        request: _images_pb2.ClaimLayerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_images_pb2.ClaimLayerResponse, _abc.Awaitable[_images_pb2.ClaimLayerResponse]]:
+        """The caller begins to fetch a layer of a registry for a task: which nodes to ask for it. It is named to later callers."""
 
     @_abc_1.abstractmethod
     def GetVolumeUsers(

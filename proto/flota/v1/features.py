@@ -19,6 +19,7 @@
 |   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
 |   | backup targets, and plans of backups |
 |   | moves of volumes
+|   | which nodes have fetched the images of an update
 """
 
 LEVEL = 4

@@ -9,6 +9,11 @@ Images that are on nodes and perhaps in no registry: a node that lacks one gets 
 
   that node ── Dispatcher.GetImageAccess ──► leader: may the other one have it?
 
+The layers of a registry's image go from node to node while they arrive:
+
+  node ── Dispatcher.ClaimLayer ──► leader: ask these nodes, which claimed it before you; none = ask the registry
+  node ── NodeImages.RelayLayer ──► the first of them that serves it
+
 Whatever a node gives is checked against its digest by the one that asked for it. Managers may have every image, workers
 those that their tasks need.
 """
@@ -42,6 +47,7 @@ class HeldImage(_message.Message):
     CREATED_AT_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     COPIED_FIELD_NUMBER: _builtins.int
+    PULLED_TAGS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """sha256:… of its configuration."""
     copied: _builtins.bool
@@ -58,6 +64,10 @@ class HeldImage(_message.Message):
     def digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """sha256:… that a registry has it by, and that the node can prove."""
 
+    @_builtins.property
+    def pulled_tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Names with tags, in full, by which it was pulled from a registry."""
+
     def __init__(
         self,
         *,
@@ -67,10 +77,11 @@ class HeldImage(_message.Message):
         created_at: _timestamp_pb2.Timestamp | None = ...,
         digests: _abc.Iterable[_builtins.str] | None = ...,
         copied: _builtins.bool = ...,
+        pulled_tags: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "platform", b"platform"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "platform", b"platform", "tags", b"tags"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied", "created_at", b"created_at", "digests", b"digests", "id", b"id", "platform", b"platform", "pulled_tags", b"pulled_tags", "tags", b"tags"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -107,16 +118,20 @@ class GetImageHoldersRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     REFERENCE_FIELD_NUMBER: _builtins.int
+    OR_PULLED_FIELD_NUMBER: _builtins.int
     reference: _builtins.str
     """An image's id, or a registry's digest for it: sha256:…; or a name with its tag, in full."""
+    or_pulled: _builtins.bool
+    """The registry cannot be asked: a name also means what nodes have pulled by it."""
     def __init__(
         self,
         *,
         reference: _builtins.str = ...,
+        or_pulled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["or_pulled", b"or_pulled", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -227,18 +242,22 @@ class GetImageAccessRequest(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     IMAGE_ID_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that asks the caller for an image."""
     image_id: _builtins.str
+    reference: _builtins.str
+    """In place of image_id: the image's full name, with its digest or else its tag."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         image_id: _builtins.str = ...,
+        reference: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["image_id", b"image_id", "node_id", b"node_id", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -262,6 +281,116 @@ class GetImageAccessResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetImageAccessResponse: _TypeAlias = GetImageAccessResponse  # noqa: Y015
+
+@_typing.final
+class ClaimLayerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    IMAGE_ID_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    """The image's full name, with its digest or else its tag."""
+    image_id: _builtins.str
+    digest: _builtins.str
+    """sha256:… of the layer as the registry has it."""
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str = ...,
+        image_id: _builtins.str = ...,
+        digest: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "image_id", b"image_id", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimLayerRequest: _TypeAlias = ClaimLayerRequest  # noqa: Y015
+
+@_typing.final
+class ClaimLayerResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetImageHoldersResponse.Holder]:
+        """Nodes to ask, in this order, before the registry."""
+
+    def __init__(
+        self,
+        *,
+        sources: _abc.Iterable[Global___GetImageHoldersResponse.Holder] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sources", b"sources"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClaimLayerResponse: _TypeAlias = ClaimLayerResponse  # noqa: Y015
+
+@_typing.final
+class RelayLayerRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    MANIFESTS_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    PLAIN_OFFSET_FIELD_NUMBER: _builtins.int
+    reference: _builtins.str
+    """As in ClaimLayerRequest."""
+    digest: _builtins.str
+    offset: _builtins.int
+    """Bytes that the caller has already: of the layer as the registry has it, and of its plain tar."""
+    plain_offset: _builtins.int
+    @_builtins.property
+    def manifests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """With a digest in the reference: its index, if it is one, and the manifest. They prove that the image has this layer."""
+
+    def __init__(
+        self,
+        *,
+        reference: _builtins.str = ...,
+        digest: _builtins.str = ...,
+        manifests: _abc.Iterable[_builtins.bytes] | None = ...,
+        offset: _builtins.int = ...,
+        plain_offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "manifests", b"manifests", "offset", b"offset", "plain_offset", b"plain_offset", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RelayLayerRequest: _TypeAlias = RelayLayerRequest  # noqa: Y015
+
+@_typing.final
+class RelayedPart(_message.Message):
+    """RelayedPart is the next part of a layer. The first has no data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLAIN_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    plain: _builtins.bool
+    """In the first: the plain tar follows, because the node no longer has the layer as the registry has it."""
+    data: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        plain: _builtins.bool = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "plain", b"plain"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RelayedPart: _TypeAlias = RelayedPart  # noqa: Y015
 
 @_typing.final
 class GetHeldImageRequest(_message.Message):

@@ -45,6 +45,11 @@ class NodeImagesStub:
                 request_serializer=flota_dot_v1_dot_images__pb2.ReadLayerRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_images__pb2.LayerPart.FromString,
                 _registered_method=True)
+        self.RelayLayer = channel.unary_stream(
+                '/flota.v1.NodeImages/RelayLayer',
+                request_serializer=flota_dot_v1_dot_images__pb2.RelayLayerRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_images__pb2.RelayedPart.FromString,
+                _registered_method=True)
 
 
 class NodeImagesServicer:
@@ -63,6 +68,13 @@ class NodeImagesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RelayLayer(self, request, context):
+        """A layer of a registry, also while it arrives here. FAILED_PRECONDITION: what was sent has turned out to be damaged.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeImagesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -75,6 +87,11 @@ def add_NodeImagesServicer_to_server(servicer, server):
                     servicer.ReadLayer,
                     request_deserializer=flota_dot_v1_dot_images__pb2.ReadLayerRequest.FromString,
                     response_serializer=flota_dot_v1_dot_images__pb2.LayerPart.SerializeToString,
+            ),
+            'RelayLayer': grpc.unary_stream_rpc_method_handler(
+                    servicer.RelayLayer,
+                    request_deserializer=flota_dot_v1_dot_images__pb2.RelayLayerRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_images__pb2.RelayedPart.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -132,6 +149,33 @@ class NodeImages:
             '/flota.v1.NodeImages/ReadLayer',
             flota_dot_v1_dot_images__pb2.ReadLayerRequest.SerializeToString,
             flota_dot_v1_dot_images__pb2.LayerPart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RelayLayer(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.NodeImages/RelayLayer',
+            flota_dot_v1_dot_images__pb2.RelayLayerRequest.SerializeToString,
+            flota_dot_v1_dot_images__pb2.RelayedPart.FromString,
             options,
             channel_credentials,
             insecure,

@@ -9,6 +9,11 @@ Images that are on nodes and perhaps in no registry: a node that lacks one gets 
 
   that node ── Dispatcher.GetImageAccess ──► leader: may the other one have it?
 
+The layers of a registry's image go from node to node while they arrive:
+
+  node ── Dispatcher.ClaimLayer ──► leader: ask these nodes, which claimed it before you; none = ask the registry
+  node ── NodeImages.RelayLayer ──► the first of them that serves it
+
 Whatever a node gives is checked against its digest by the one that asked for it. Managers may have every image, workers
 those that their tasks need.
 """
@@ -45,6 +50,8 @@ class NodeImagesStub:
     def __new__(cls, channel: _aio.Channel) -> NodeImagesAsyncStub: ...
     GetHeldImage: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetHeldImageRequest, _images_pb2.GetHeldImageResponse]
     ReadLayer: _grpc.UnaryStreamMultiCallable[_images_pb2.ReadLayerRequest, _images_pb2.LayerPart]
+    RelayLayer: _grpc.UnaryStreamMultiCallable[_images_pb2.RelayLayerRequest, _images_pb2.RelayedPart]
+    """A layer of a registry, also while it arrives here. FAILED_PRECONDITION: what was sent has turned out to be damaged."""
 
 @_typing.type_check_only
 class NodeImagesAsyncStub(NodeImagesStub):
@@ -53,6 +60,8 @@ class NodeImagesAsyncStub(NodeImagesStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetHeldImage: _aio.UnaryUnaryMultiCallable[_images_pb2.GetHeldImageRequest, _images_pb2.GetHeldImageResponse]  # type: ignore[assignment]
     ReadLayer: _aio.UnaryStreamMultiCallable[_images_pb2.ReadLayerRequest, _images_pb2.LayerPart]  # type: ignore[assignment]
+    RelayLayer: _aio.UnaryStreamMultiCallable[_images_pb2.RelayLayerRequest, _images_pb2.RelayedPart]  # type: ignore[assignment]
+    """A layer of a registry, also while it arrives here. FAILED_PRECONDITION: what was sent has turned out to be damaged."""
 
 class NodeImagesServicer(metaclass=_abc_1.ABCMeta):
     """On every node of a cluster, for the others. RESOURCE_EXHAUSTED: it gives to as many as it can at the moment."""
@@ -70,5 +79,13 @@ class NodeImagesServicer(metaclass=_abc_1.ABCMeta):
         request: _images_pb2.ReadLayerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_images_pb2.LayerPart], _abc.AsyncIterator[_images_pb2.LayerPart]]: ...
+
+    @_abc_1.abstractmethod
+    def RelayLayer(
+        self,
+        request: _images_pb2.RelayLayerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_images_pb2.RelayedPart], _abc.AsyncIterator[_images_pb2.RelayedPart]]:
+        """A layer of a registry, also while it arrives here. FAILED_PRECONDITION: what was sent has turned out to be damaged."""
 
 def add_NodeImagesServicer_to_server(servicer: NodeImagesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -448,6 +448,11 @@ class AgentStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.GetSignaturesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.GetSignaturesResponse.FromString,
                 _registered_method=True)
+        self.PrefetchImages = channel.unary_unary(
+                '/flota.v1.Agent/PrefetchImages',
+                request_serializer=flota_dot_v1_dot_local__pb2.PrefetchImagesRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.PrefetchImagesResponse.FromString,
+                _registered_method=True)
         self.ResolveImage = channel.unary_unary(
                 '/flota.v1.Agent/ResolveImage',
                 request_serializer=flota_dot_v1_dot_local__pb2.ResolveImageRequest.SerializeToString,
@@ -626,6 +631,13 @@ class AgentServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PrefetchImages(self, request, context):
+        """Get the images that a task of this spec needs, as that task would. Answers when they are here.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ResolveImage(self, request, context):
         """What a registry has under a name, without pulling it.
         """
@@ -767,6 +779,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.GetSignatures,
                     request_deserializer=flota_dot_v1_dot_local__pb2.GetSignaturesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.GetSignaturesResponse.SerializeToString,
+            ),
+            'PrefetchImages': grpc.unary_unary_rpc_method_handler(
+                    servicer.PrefetchImages,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.PrefetchImagesRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.PrefetchImagesResponse.SerializeToString,
             ),
             'ResolveImage': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveImage,
@@ -1455,6 +1472,33 @@ class Agent:
             '/flota.v1.Agent/GetSignatures',
             flota_dot_v1_dot_local__pb2.GetSignaturesRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.GetSignaturesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PrefetchImages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Agent/PrefetchImages',
+            flota_dot_v1_dot_local__pb2.PrefetchImagesRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.PrefetchImagesResponse.FromString,
             options,
             channel_credentials,
             insecure,

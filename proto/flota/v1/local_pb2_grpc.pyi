@@ -143,6 +143,8 @@ class AgentStub:
     PruneVolumes: _grpc.UnaryUnaryMultiCallable[_local_pb2.PruneVolumesRequest, _local_pb2.PruneVolumesResponse]
     GetSignatures: _grpc.UnaryUnaryMultiCallable[_local_pb2.GetSignaturesRequest, _local_pb2.GetSignaturesResponse]
     """What a registry has of signatures; nothing is proved by that."""
+    PrefetchImages: _grpc.UnaryUnaryMultiCallable[_local_pb2.PrefetchImagesRequest, _local_pb2.PrefetchImagesResponse]
+    """Get the images that a task of this spec needs, as that task would. Answers when they are here."""
     ResolveImage: _grpc.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]
     """What a registry has under a name, without pulling it."""
     ListTasks: _grpc.UnaryUnaryMultiCallable[_local_pb2.ListLocalTasksRequest, _local_pb2.ListLocalTasksResponse]
@@ -193,6 +195,8 @@ class AgentAsyncStub(AgentStub):
     PruneVolumes: _aio.UnaryUnaryMultiCallable[_local_pb2.PruneVolumesRequest, _local_pb2.PruneVolumesResponse]  # type: ignore[assignment]
     GetSignatures: _aio.UnaryUnaryMultiCallable[_local_pb2.GetSignaturesRequest, _local_pb2.GetSignaturesResponse]  # type: ignore[assignment]
     """What a registry has of signatures; nothing is proved by that."""
+    PrefetchImages: _aio.UnaryUnaryMultiCallable[_local_pb2.PrefetchImagesRequest, _local_pb2.PrefetchImagesResponse]  # type: ignore[assignment]
+    """Get the images that a task of this spec needs, as that task would. Answers when they are here."""
     ResolveImage: _aio.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]  # type: ignore[assignment]
     """What a registry has under a name, without pulling it."""
     ListTasks: _aio.UnaryUnaryMultiCallable[_local_pb2.ListLocalTasksRequest, _local_pb2.ListLocalTasksResponse]  # type: ignore[assignment]
@@ -390,6 +394,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.GetSignaturesResponse, _abc.Awaitable[_local_pb2.GetSignaturesResponse]]:
         """What a registry has of signatures; nothing is proved by that."""
+
+    @_abc_1.abstractmethod
+    def PrefetchImages(
+        self,
+        request: _local_pb2.PrefetchImagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.PrefetchImagesResponse, _abc.Awaitable[_local_pb2.PrefetchImagesResponse]]:
+        """Get the images that a task of this spec needs, as that task would. Answers when they are here."""
 
     @_abc_1.abstractmethod
     def ResolveImage(

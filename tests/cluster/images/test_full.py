@@ -79,7 +79,7 @@ async def test_a_pull_that_finds_the_disk_full_makes_room_and_tries_again(
     try:
         names = [f"{registry.address}/room/{number}:1" for number in range(2)]
         for name in names:
-            registry.push(image(1_200_000), name.partition("/")[2])
+            registry.push(image(1_100_000), name.partition("/")[2])
         first = await store.provide(names[0])
         store.hold("task", first.id)
         with pytest.raises(ResourceExhausted):

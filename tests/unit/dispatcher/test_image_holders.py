@@ -1,17 +1,23 @@
 """Heartbeats tell the leader who has which images, and it tells those who need one."""
 
+from collections import Counter
+from random import Random
+
 import grpc.aio
 import pytest
 
-from flota.manager.dispatcher.image_holders import IDS_SINCE
+from flota.manager.dispatcher.image_holders import IDS_SINCE, ImageHolders
+from flota.manager.dispatcher.layer_claims import LayerClaims
 from flota.v1.dispatcher_pb2 import HeartbeatRequest
 from flota.v1.images_pb2 import (
+    ClaimLayerRequest,
     GetImageAccessRequest,
     GetImageHoldersRequest,
     GetImageHoldersResponse,
     HeldImage,
     HeldImages,
 )
+from flota.v1.objects_pb2 import Service
 from tests.unit.dispatcher.swarm import MANAGER, Agent, Swarm, task
 
 ID = "sha256:" + "1" * 64
@@ -50,3 +56,47 @@ async def test_a_worker_hears_of_the_images_of_its_tasks(swarm: Swarm) -> None:
     assert not await allowed(one, "gone")
     swarm.identity("n3", MANAGER)
     assert (await ask(swarm.agent("n3"), NAME)).id == ID, "a manager's node resolves names"
+
+
+async def test_a_node_may_have_the_image_that_an_update_brings_it(swarm: Swarm) -> None:
+    full, layer = f"docker.io/library/app@{ID}", "sha256:" + "2" * 64
+    agents = [await swarm.node(name) for name in ("n1", "n2", "n3", "n4")]
+    service = Service(id="s9")
+    service.spec.annotations.name = "app"
+    service.spec.task.container.image = f"app:2@{ID}"
+    service.spec.task.placement.constraints.append("node.id!=n3")
+    await swarm.create(service)
+    for number, agent in enumerate(agents, 1):
+        await agent.join()
+        await agent.stub.Heartbeat(HeartbeatRequest(session_id=agent.session_id, images=HeldImages(port=7946)))
+        if number < 4:
+            made = task(f"t{number}", f"n{number}")
+            made.service_id, made.spec.container.image = "s9", "app:1"
+            await swarm.create(made)
+
+    async def may_have(node_id: str, reference: str = full) -> bool:
+        request = GetImageAccessRequest(node_id=node_id, reference=reference)
+        return (await agents[0].stub.GetImageAccess(request)).allowed
+
+    assert [await may_have(name) for name in ("n2", "n3", "n4", "gone")] == [True, False, False, False]
+    assert not await may_have("n2", f"elsewhere.test/app@{ID}")
+    claims = [await one.stub.ClaimLayer(ClaimLayerRequest(reference=full, digest=layer)) for one in reversed(agents)]
+    assert [[source.node_id for source in claim.sources] for claim in claims] == [[], [], [], ["n2"]]
+
+
+def test_claims_form_a_tree_in_which_no_node_waits_for_a_later_one() -> None:
+    claims, nodes = LayerClaims(), [f"n{number}" for number in range(100)]
+    sources = {node: list(claims.claim("registry", ID, node)) for node in nodes}
+    assert all(sorted(sources[node]) == sorted(nodes[:place]) for place, node in enumerate(nodes))
+    assert max(Counter(some[0] for some in sources.values() if some).values()) == 2
+    assert list(claims.claim("registry", ID, "n3")) == sources["n3"], "a retry keeps its place"
+    assert not list(claims.claim("another", ID, "n3"))
+
+
+def test_a_pulled_tag_means_an_image_only_if_the_nodes_that_use_it_agree() -> None:
+    leader = ImageHolders(Random(1), lambda node_id: "10.0.0.1")
+    for node_id, image_id in (("n1", ID), ("n2", "another")):
+        leader.put(node_id, HeldImages(port=7946, images=[HeldImage(id=image_id, pulled_tags=[NAME])]))
+    assert not leader.find(NAME, "n3").id
+    assert leader.find_pulled(NAME, "n3", lambda node_id: node_id == "n1").id == ID
+    assert not leader.find_pulled(NAME, "n3", lambda node_id: True).id

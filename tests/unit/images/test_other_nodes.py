@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import platform
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -20,7 +21,15 @@ from flota.rpc.channels import peer_channel
 from flota.rpc.errors import PermissionDenied, ResourceExhausted, Unavailable
 from flota.v1.auth_pb2 import CALLER_WORKER
 from flota.v1.image_references import ImageReference
-from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
+from flota.v1.images_pb2 import (
+    ClaimLayerRequest,
+    ClaimLayerResponse,
+    GetImageAccessRequest,
+    GetImageHoldersRequest,
+    GetImageHoldersResponse,
+    HeldImage,
+    HeldImages,
+)
 from flota.v1.images_pb2_grpc import NodeImagesStub
 from flota.v1.types_pb2 import NodeRole, Platform
 from flota.worker.images.archives import made
@@ -47,7 +56,7 @@ class Cluster:
         self._signer = Signer(self.root_pem, key)
         self.hosts: dict[str, str] = {}
         self.removed: set[str] = set()
-        self.leader = ImageHolders(Random(1), lambda node_id: self.hosts.get(node_id, ""))
+        self.leader = ImageHolders(Random(1), lambda node_id: self.hosts.get(node_id, ""), lambda _: platform.machine())
 
     def identity(self, node_id: str) -> Identity:
         request, key = create_request()
@@ -55,22 +64,29 @@ class Cluster:
         Identity.store(self.directory / node_id, chain, key, self.root_pem)
         return Identity(self.directory / node_id)
 
-    async def access(self, node_id: str, image_id: str) -> bool:
-        return node_id not in self.removed
+    async def access(self, request: GetImageAccessRequest) -> bool:
+        return request.node_id not in self.removed
 
-    async def node(self, node_id: str, host: str) -> ImageStore:
+    async def node(self, node_id: str, host: str, pull_limit: float = 0.5) -> ImageStore:
         identity = self.identity(node_id)
-        store = ImageStore(self.directory / f"{node_id}-images", pull_limit=0.5)
+        store = ImageStore(self.directory / f"{node_id}-images", pull_limit=pull_limit)
         await store.start()
         self._stack.push_async_callback(store.stop)
         port = await serving.serve(store.shared, identity, host, self.access, self._stack)
         self.hosts[node_id] = host
 
-        async def find(reference: str) -> GetImageHoldersResponse:
-            return self.leader.find(reference, node_id)
+        async def find(request: GetImageHoldersRequest) -> GetImageHoldersResponse:
+            found = self.leader.find(request.reference, node_id)
+            if request.or_pulled and not found.id:
+                return self.leader.find_pulled(request.reference, node_id, lambda user: True)
+            return found
+
+        async def claim(request: ClaimLayerRequest) -> ClaimLayerResponse:
+            name = ImageReference.parse(request.reference)
+            return ClaimLayerResponse(sources=self.leader.claim(name, request.image_id, request.digest, node_id))
 
         store.on_change(lambda: self.leader.put(node_id, serving.report(store.shared, port)))
-        store.nodes = OtherNodes(identity, find)
+        store.nodes = OtherNodes(identity, find, claim)
         return store
 
 
@@ -176,10 +192,10 @@ async def test_a_busy_node_refuses_and_a_stranger_gets_nothing(cluster: Cluster)
 async def test_without_managers_registries_are_asked(cluster: Cluster) -> None:
     two = await cluster.node("n2", "127.0.0.12")
 
-    async def nobody(reference: str) -> GetImageHoldersResponse:
+    async def nobody(request: object) -> GetImageHoldersResponse:
         raise Unavailable("no manager can be reached")
 
-    two.nodes = OtherNodes(cluster.identity("n2"), nobody)
+    two.nodes = OtherNodes(cluster.identity("n2"), nobody, nobody)
     with pytest.raises(ImageNotFound, match="on this node"):
         await two.provide("127.0.0.1:1/app:1")
     await two.load(parts(docker_save([(APP, ["app:latest"])])))

@@ -83,6 +83,9 @@ def test_stop_first_makes_the_new_task_ready_while_the_old_one_stops_and_starts_
     assert update.tables.get(old).desired_state == RUNNING, "until the new one has a node"
     update.tables.turn(new, TaskState.TASK_STATE_ASSIGNED)
     update.tables.decide()
+    assert update.tables.get(old).desired_state == RUNNING, "until the new one has its image"
+    update.tables.turn(new, READY)
+    update.tables.decide()
     assert update.tables.get(old).desired_state == SHUTDOWN
     update.tables.decide()
     assert update.tables.get(new).desired_state == READY

@@ -27,6 +27,7 @@ def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() 
         *("Local/Init", "Local/Join", "Local/Leave", "Local/Unlock", "Local/Restore"),
         *("Agent/WatchSession", "Agent/RemoveAllTasks", "Agent/HandOver", "Agent/GetSignatures"),
         "Agent/KeepImage",
+        "Agent/PrefetchImages",
     }
     there = {
         path for path in methods() if path.split("/")[1] in ("flota.v1.Local", "flota.v1.Agent", "flota.v1.Containers")

@@ -378,3 +378,12 @@ def test_nothing_is_overcommitted_and_what_is_left_over_fits_nowhere(
         counts = cluster.on(f"s{number}")
         if not spread and not binpack and not cpu and not most:
             assert max(counts.values()) - min(counts[each.id] for each in nodes) <= 1
+
+
+def test_the_node_of_a_task_that_is_being_replaced_wins_a_tie() -> None:
+    for name in "abcd":
+        cluster = Cluster(*map(node, "abcd"))
+        cluster.put(name)
+        cluster.set.note_leaving("t1", True)
+        cluster.place(version=2)
+        assert cluster.on() == {name: 2}

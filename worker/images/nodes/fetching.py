@@ -7,7 +7,8 @@ asked. A partly received layer is kept, and continued from another node.
 import asyncio
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import grpc.aio
@@ -16,14 +17,18 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import peer_channel
 from flota.rpc.errors import FlotaError, ResourceExhausted, Unavailable, error_from
 from flota.v1.images_pb2 import (
+    ClaimLayerRequest,
+    ClaimLayerResponse,
     GetHeldImageRequest,
     GetHeldImageResponse,
+    GetImageHoldersRequest,
     GetImageHoldersResponse,
     ReadLayerRequest,
 )
 from flota.v1.images_pb2_grpc import NodeImagesStub
-from flota.worker.images.archives import Manifest, descriptor_digest, digest_of
+from flota.worker.images.archives import digest_of
 from flota.worker.images.errors import BadImage
+from flota.worker.images.nodes.offers import proven_manifest
 from flota.worker.images.registry.partial_blobs import Part, PartialBlobs
 
 if TYPE_CHECKING:
@@ -31,8 +36,9 @@ if TYPE_CHECKING:
     from flota.worker.images.registry.fetching import Note
 
 Holder = GetImageHoldersResponse.Holder
-# Asks the leader which nodes have an image, by id, digest or name:tag. Raises FlotaError.
-Find = Callable[[str], Awaitable[GetImageHoldersResponse]]
+# Calls to the leader. They raise FlotaError.
+Find = Callable[[GetImageHoldersRequest], Awaitable[GetImageHoldersResponse]]
+Claim = Callable[[ClaimLayerRequest], Awaitable[ClaimLayerResponse]]
 
 # Seconds without a byte after which this node gives up: when the others fail, and when they are busy.
 _PATIENCE, _LONG_PATIENCE = 15.0, 300.0
@@ -50,48 +56,74 @@ class NodesUnavailable(Unavailable):
 class OtherNodes:
     """The other nodes of this node's cluster."""
 
-    def __init__(self, identity: Identity, find: Find) -> None:
+    def __init__(self, identity: Identity, find: Find, claim: Claim) -> None:
         self._identity = identity
         self._find = find
+        self._claim = claim
 
-    async def find(self, reference: str) -> GetImageHoldersResponse | None:
-        """The nodes that have an image; None when no manager answers, or only one of an older release."""
+    async def find(self, reference: str, *, or_pulled: bool = False) -> GetImageHoldersResponse | None:
+        """The nodes that have an image, by id, digest or name:tag; None when no manager answers, or only one of an
+        older release. With `or_pulled` a tag also means what nodes have pulled by it.
+        """
         try:
-            return await self._find(reference)
+            return await self._find(GetImageHoldersRequest(reference=reference, or_pulled=or_pulled))
         except FlotaError:
             return None
 
-    @asynccontextmanager
-    async def source(self, reference: str, image_id: str) -> "AsyncIterator[Source]":
-        """Access to an image that `find` has found, for as long as the block lasts."""
-        source = Source(reference, image_id, self._identity, self.find)
+    async def claim(self, request: ClaimLayerRequest) -> Sequence[Holder]:
+        """The nodes to ask for a layer; none when no manager answers, or only one of an older release."""
         try:
-            yield source
-        finally:
-            await source.close()
+            return (await self._claim(request)).sources
+        except FlotaError:
+            return ()
+
+    def peers(self) -> "Peers":
+        """Connections to other nodes, which the caller must close."""
+        return Peers(self._identity)
+
+    @asynccontextmanager
+    async def source(self, reference: str, image_id: str, *, or_pulled: bool = False) -> "AsyncIterator[Source]":
+        """Access to an image that `find` has found, for as long as the block lasts."""
+        async with aclosing(self.peers()) as peers:
+            yield Source(reference, image_id, peers, partial(self.find, or_pulled=or_pulled), or_pulled)
+
+
+class Peers:
+    """One connection to each node that is asked."""
+
+    def __init__(self, identity: Identity) -> None:
+        self._identity = identity
+        self._channels: dict[str, grpc.aio.Channel] = {}
+
+    def stub(self, holder: Holder) -> "NodeImagesAsyncStub":
+        """The node's service."""
+        if holder.address not in self._channels:
+            self._channels[holder.address] = peer_channel(self._identity, holder.address, holder.node_id)
+        return NodeImagesStub(self._channels[holder.address])
+
+    async def aclose(self) -> None:
+        """Close the connections."""
+        for channel in self._channels.values():
+            await channel.close()
 
 
 class Source:
-    """The nodes that have one image."""
+    """The nodes that have one image. With `or_pulled`, a tag may be a registry's."""
 
     def __init__(
         self,
         reference: str,
         image_id: str,
-        identity: Identity,
+        peers: Peers,
         find: Callable[[str], Awaitable[GetImageHoldersResponse | None]],
+        or_pulled: bool,
     ) -> None:
         self._reference = reference
         self._id = image_id
-        self._identity = identity
+        self._stub = peers.stub
         self._find = find
+        self._or_pulled = or_pulled
         self._holders: list[Holder] = []
-        self._channels: dict[str, grpc.aio.Channel] = {}
-
-    async def close(self) -> None:
-        """Close the connections."""
-        for channel in self._channels.values():
-            await channel.close()
 
     async def describe(self) -> GetHeldImageResponse:
         """The original configuration and the sizes of the layers; for a registry's digest also the manifests that lead
@@ -107,10 +139,13 @@ class Source:
                 await tries.failed(holder, error)
                 continue
             by_registry = self._reference.startswith("sha256:") and self._reference != self._id
-            if not by_registry:
+            # With its manifests, the copy of a pulled image is known as the registry's, and does not hide a newer one.
+            by_tag = self._or_pulled and not self._reference.startswith("sha256:") and len(answer.manifests) > 0
+            digest = self._reference if by_registry else digest_of(answer.manifests[0]) if by_tag else ""
+            if not digest:
                 del answer.manifests[:]
             if digest_of(answer.configuration) == self._id and (
-                not by_registry or _leads(answer.manifests, self._reference, self._id)
+                not digest or _leads(answer.manifests, digest, self._id)
             ):
                 return answer
             await tries.failed(holder, Unavailable("what it gives is another image"))
@@ -169,20 +204,12 @@ class Source:
             if not self._holders:
                 await tries.failed(None, Unavailable("no node that has it can be reached"))
 
-    def _stub(self, holder: Holder) -> "NodeImagesAsyncStub":
-        if holder.address not in self._channels:
-            self._channels[holder.address] = peer_channel(self._identity, holder.address, holder.node_id)
-        return NodeImagesStub(self._channels[holder.address])
-
 
 def _leads(manifests: Sequence[bytes], digest: str, image_id: str) -> bool:
     """Whether a registry's digest leads to the image: it is that of its manifest, or of an index that names it."""
-    if not manifests or digest_of(manifests[0]) != digest:
-        return False
     with suppress(BadImage):
-        first, last = (Manifest(data, digest_of(data)) for data in (manifests[0], manifests[-1]))
-        named = not first.is_index or last.digest in map(descriptor_digest, first.images())
-        return named and not last.is_index and last.config == image_id
+        manifest = proven_manifest(manifests, digest)
+        return manifest is not None and manifest.config == image_id
     return False
 
 

@@ -1,4 +1,4 @@
-"""Serves this node's images to other nodes: configurations, and layers as their original plain tars.
+"""Serves this node's images to other nodes: configurations, and layers as they arrive or as their plain tars.
 
 Managers decide whether a node may have an image. Concurrent reads and bandwidth are limited, because this node has
 other work to do; a refused node asks another one, or retries.
@@ -7,49 +7,62 @@ other work to do; a refused node asks another one, or retries.
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, aclosing
+from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
 import structlog
 
+from flota.base.background import to_the_end
 from flota.rpc.auth.callers import Trust, current_caller
 from flota.rpc.auth.identity import Identity
-from flota.rpc.errors import PermissionDenied, ResourceExhausted
+from flota.rpc.errors import FailedPrecondition, PermissionDenied, ResourceExhausted
 from flota.rpc.servers import node_server
 from flota.v1 import images_pb2_grpc
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import (
     GetHeldImageRequest,
     GetHeldImageResponse,
+    GetImageAccessRequest,
     HeldImage,
     HeldImages,
     LayerPart,
     ReadLayerRequest,
+    RelayedPart,
+    RelayLayerRequest,
 )
-from flota.worker.images.errors import ImageNotFound, as_api_errors
+from flota.worker.images.archives import Manifest
+from flota.worker.images.arrival import POLL, ArrivingLayer
+from flota.worker.images.catalogue import parse_name
+from flota.worker.images.errors import BadImage, ImageNotFound, Withdrawn, as_api_errors
 from flota.worker.images.index import ImageRecord
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.layers import Layers
 from flota.worker.images.metrics import GIVEN
+from flota.worker.images.nodes.offers import Offers, Wanted
 from flota.worker.images.saving import Images, Write, parts
 
 _log = structlog.get_logger("images")
 # Docker's swarm mode uses this port between nodes; the next ones are tried if it is taken.
 PORT, _PORTS = 7946, 8
-# Layers read at the same time, and bytes a second of all of them together.
+# Stored layers read at the same time, and bytes a second of all of them together.
 _AT_ONCE = 8
-_RATE = 64 << 20
+_RATE = 128 << 20
+# Arriving layers passed on at the same time; their own speed limits them.
+_RELAYED_AT_ONCE = 32
+_PART = 1 << 20
 _GRACE = 0.5
+_BUSY = "this node gives images to as many as it can at the moment"
 # Seconds for which a manager's permission is cached.
 _ALLOWED = 30.0
 # Asks managers whether a node may have an image. Raises FlotaError.
-Access = Callable[[str, str], Awaitable[bool]]
+Access = Callable[[GetImageAccessRequest], Awaitable[bool]]
 
 
 class SharedImages:
     """Reads the images in `index`; `saving` recreates the tars of their layers."""
 
-    def __init__(self, index: IndexStore, layers: Layers, saving: Images) -> None:
+    def __init__(self, index: IndexStore, layers: Layers, saving: Images, offers: Offers) -> None:
+        self.offers = offers
         self._index = index
         self._layers = layers
         self._saving = saving
@@ -71,6 +84,7 @@ class SharedImages:
                 tags = sorted(unregistered_tags(image_id, record))
                 held = HeldImage(id=image_id, tags=tags, platform=known.platform, digests=digests)
                 held.copied = record.is_copy(image_id)
+                held.pulled_tags.extend(sorted(record.tags.difference(tags)))
                 if known.HasField("created_at"):
                     held.created_at.CopyFrom(known.created_at)
                 found.append(held)
@@ -93,6 +107,28 @@ class SharedImages:
         index = self._index.catalogue.index
         record = index.images.get(image_id)
         return record is not None and any(index.layers[one].diff_id == diff_id for one in record.layers)
+
+    async def stored(self, wanted: Wanted) -> str:
+        """The diff id of a layer of this node's images that may be given; empty if there is none."""
+        index = self._index.catalogue.index
+
+        def find() -> str:
+            for image_id, record in index.images.items():
+                names = map(ImageReference.parse, (*record.tags, *record.digests))
+                if wanted.name.digest != image_id and not any(map(wanted.may_come_from, names)):
+                    continue
+                layers = [index.layers[one] for one in record.layers]
+                digests = [layer.diff_id for layer in layers]
+                if wanted.digest not in digests and record.pulled and record.manifest:
+                    with suppress(BadImage):
+                        digests = Manifest(self._index.manifest(record.manifest), record.manifest).layers
+                for digest, layer in zip(digests, layers, strict=False):
+                    if digest == wanted.digest and layer.has_recipe:
+                        return layer.diff_id
+            return ""
+
+        # An index is never changed, only replaced.
+        return await asyncio.to_thread(find)
 
     async def layer(self, diff_id: str, offset: int) -> AsyncGenerator[bytes, None]:
         """A layer's plain tar from `offset` on. Raises ImageNotFound, FailedPrecondition (it cannot be made again)."""
@@ -117,43 +153,84 @@ class NodeImages(images_pb2_grpc.NodeImagesServicer):
         self._fetches = giving
         self._access = access
         # Node and image → when the cached permission expires.
-        self._allowed: dict[tuple[str, str], float] = {}
+        self._allowed: dict[tuple[str, str, str], float] = {}
         self._rate = rate
         self._places = at_once
+        self._relay_places = _RELAYED_AT_ONCE
         # When the data sent so far would be through at that rate.
         self._busy_until = 0.0
 
     async def GetHeldImage(self, request: GetHeldImageRequest, context: Any) -> GetHeldImageResponse:
         """Raises PermissionDenied, ImageNotFound, Internal, and what `access` raises."""
-        await self._check(request.id)
+        await self._check(image_id=request.id)
         return self._fetches.describe(request.id)
 
     async def ReadLayer(self, request: ReadLayerRequest, context: Any) -> AsyncGenerator[LayerPart, None]:
         """Raises like GetHeldImage, and FailedPrecondition, ResourceExhausted (busy with other nodes)."""
-        await self._check(request.image_id)
+        await self._check(image_id=request.image_id)
         if not self._fetches.has(request.image_id, request.diff_id):
             raise ImageNotFound(f"image {request.image_id} has no layer {request.diff_id} here")
+        async with aclosing(self._stored(request.diff_id, request.offset)) as reading:
+            async for part in reading:
+                yield LayerPart(data=part)
+
+    async def RelayLayer(self, request: RelayLayerRequest, context: Any) -> AsyncGenerator[RelayedPart, None]:
+        """Raises like ReadLayer, and Withdrawn (this node has given the layer up)."""
+        await self._check(reference=request.reference)
+        wanted = Wanted.of(parse_name(request.reference), request.digest, request.manifests)
+        if (layer := self._fetches.offers.find(wanted)) is not None:
+            await layer.begun()
+            is_plain = layer.blob is not layer.packed
+            reading = self._arriving(layer, request.plain_offset if is_plain else request.offset)
+        elif diff_id := await self._fetches.stored(wanted):
+            is_plain, reading = True, self._stored(diff_id, request.plain_offset)
+        else:
+            raise ImageNotFound(f"image {request.reference} has no layer {request.digest} here")
+        async with aclosing(reading):
+            yield RelayedPart(plain=is_plain)
+            async for part in reading:
+                yield RelayedPart(data=part)
+
+    async def _stored(self, diff_id: str, offset: int) -> AsyncGenerator[bytes, None]:
         if not self._places:
-            raise ResourceExhausted("this node gives images to as many as it can at the moment")
+            raise ResourceExhausted(_BUSY)
         self._places -= 1
         try:
-            async with aclosing(self._fetches.layer(request.diff_id, request.offset)) as reading:
+            async with aclosing(self._fetches.layer(diff_id, offset)) as reading:
                 async for part in reading:
                     await self._pause(len(part))
-                    yield LayerPart(data=part)
+                    yield part
                     GIVEN.inc(len(part))
         finally:
             self._places += 1
 
-    async def _check(self, image_id: str) -> None:
+    async def _arriving(self, layer: ArrivingLayer, offset: int) -> AsyncGenerator[bytes, None]:
+        if not self._relay_places:
+            raise ResourceExhausted(_BUSY)
+        self._relay_places -= 1
+        try:
+            with layer.following(offset) as follower, as_api_errors():
+                # The file must not be closed under the thread.
+                while (part := await to_the_end(asyncio.to_thread(follower.poll, _PART))) != b"":
+                    if part is not None:
+                        yield part
+                        GIVEN.inc(len(part))
+                    if (part is None or len(part) < _PART) and not layer.ended:
+                        await asyncio.sleep(POLL)
+        except Withdrawn as error:
+            raise (FailedPrecondition if error.damaged else ImageNotFound)(str(error)) from None
+        finally:
+            self._relay_places += 1
+
+    async def _check(self, *, image_id: str = "", reference: str = "") -> None:
         """Ask managers whether the caller may have the image: a removed node's certificate stays valid for weeks."""
         caller, now = current_caller().node_id, asyncio.get_running_loop().time()
-        if self._allowed.get((caller, image_id), 0.0) > now:
+        if self._allowed.get((caller, image_id, reference), 0.0) > now:
             return
-        if not await self._access(caller, image_id):
-            raise PermissionDenied(f"node {caller} needs no image {image_id}")
+        if not await self._access(GetImageAccessRequest(node_id=caller, image_id=image_id, reference=reference)):
+            raise PermissionDenied(f"node {caller} needs no image {image_id or reference}")
         self._allowed = {one: until for one, until in self._allowed.items() if until > now}
-        self._allowed[caller, image_id] = now + _ALLOWED
+        self._allowed[caller, image_id, reference] = now + _ALLOWED
 
     async def _pause(self, size: int) -> None:
         now = asyncio.get_running_loop().time()

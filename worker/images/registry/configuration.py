@@ -17,7 +17,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from flota.v1.image_references import ImageReference
-from flota.worker.images.errors import PullRefused, RegistryUnavailable
+from flota.worker.images.errors import RegistryBlocked, RegistryUnavailable
 
 HUB, HUB_SERVER = "docker.io", "registry-1.docker.io"
 _FILE = "containers/registries.conf"
@@ -107,7 +107,7 @@ class Configuration:
         length, rule = best
         if rule.blocked:
             said = "registries.conf(5) on this machine blocks it"
-            raise PullRefused(f"{name.familiar} is not pulled: {said}", said)
+            raise RegistryBlocked(f"{name.familiar} is not pulled: {said}", said)
         unwanted = "tag-only" if name.digest else "digest-only"
         places = [one for one in rule.mirrors if one.which != unwanted] + [rule.place]
         found = []

@@ -31,24 +31,29 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-@dataclass
-class _Held:
-    """The reference count of a blob, and the lock for writing it."""
+@dataclass(eq=False)
+class Blob:
+    """A blob that pulls hold: its reference count, and the lock for writing it."""
 
+    digest: str
+    path: Path
     users: int = 0
     writing: asyncio.Lock = field(default_factory=asyncio.Lock)
     # Its digest was verified.
     proved: bool = False
+    # Rises before and after its file is emptied, for those who read along.
+    truncations: int = 0
 
 
 class Part:
     """The file of one blob while it is written. `size` is the bytes received."""
 
-    def __init__(self, path: Path, threads: Executor) -> None:
+    def __init__(self, blob: Blob, threads: Executor) -> None:
         self.size = 0
+        self._blob = blob
         self._threads = threads
         self._hash = hashlib.sha256()
-        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._file = os.open(blob.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
     @property
     def digest(self) -> str:
@@ -75,7 +80,11 @@ class Part:
 
     async def empty(self) -> None:
         """Truncate the file. Raises OSError."""
-        await self._in_thread(os.ftruncate, self._file, 0)
+        self._blob.truncations += 1
+        try:
+            await self._in_thread(os.ftruncate, self._file, 0)
+        finally:
+            self._blob.truncations += 1
         self.size = 0
         self._hash = hashlib.sha256()
 
@@ -103,7 +112,7 @@ class PartialBlobs:
     def __init__(self, directory: Path, threads: Executor) -> None:
         self._directory = directory
         self._threads = threads
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, Blob] = {}
 
     def open(self) -> None:
         """Blocks. Raises OSError."""
@@ -116,7 +125,11 @@ class PartialBlobs:
     def hold(self, digests: Collection[str]) -> None:
         """Add a reference to each blob: referenced blobs are not removed."""
         for digest in digests:
-            self._held.setdefault(digest, _Held()).users += 1
+            self._held.setdefault(digest, Blob(digest, self.path(digest))).users += 1
+
+    def blob(self, digest: str) -> Blob:
+        """A held blob."""
+        return self._held[digest]
 
     async def release(self, digests: Collection[str], *, keep: bool) -> None:
         """Drop a reference to each blob; without `keep`, those without other references are deleted."""
@@ -135,7 +148,7 @@ class PartialBlobs:
     async def writing(self, digest: str) -> AsyncIterator[Part]:
         """The file of a held blob, with the data of earlier pulls; one writer at a time. Raises OSError."""
         async with self._held[digest].writing:
-            part = Part(self.path(digest), self._threads)
+            part = Part(self._held[digest], self._threads)
             try:
                 await part.recall()
                 yield part

@@ -1,0 +1,28 @@
+"""The images that a task needs, and the nodes that may have them."""
+
+from flota.specs.constraints import node_fits
+from flota.v1.image_references import ImageReference
+from flota.v1.objects_pb2 import Node
+from flota.v1.platforms import platform_fits
+from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.types_pb2 import Mount
+
+
+def images_of(spec: TaskSpec) -> list[str]:
+    """The container's image, then those that it mounts."""
+    container = spec.container
+    return [container.image, *(mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)]
+
+
+def is_pinned(image: str) -> bool:
+    """Whether the name means the same image for ever: it has a digest, or is an id."""
+    try:
+        return image.startswith("sha256:") or bool(ImageReference.parse(image).digest)
+    except ValueError:
+        return False
+
+
+def may_run_on(spec: TaskSpec, node: Node) -> bool:
+    """Whether the spec's constraints and platforms allow the node."""
+    platforms = [(one.os, one.architecture) for one in spec.placement.platforms]
+    return node_fits(spec.placement.constraints, node) and platform_fits(platforms, node)

@@ -1,0 +1,172 @@
+"""A layer while it arrives: one task fills its file, and the unpacker and other nodes read along.
+
+What they read is not verified before the end, which they reach only once the whole file has matched its digest.
+"""
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from flota.base.notifier import Notifier
+from flota.worker.images.compression import Readable, plain
+from flota.worker.images.errors import Withdrawn
+from flota.worker.images.registry.partial_blobs import Blob
+
+# Seconds between looks at a file that has not grown. Waking readers at every write would cost more, in smaller pieces.
+POLL = 0.05
+# Unverified data may fill the disk with this many times a layer's size, and some bytes more. Real layers stay far
+# below; others are unpacked when they are verified.
+_EXPANSION, _ALLOWANCE = 20, 16 << 20
+
+
+class ArrivingLayer:
+    """`packed` is the layer as its manifest names it, of `size` bytes (0 = unknown), and `tar` its plain tar, which may
+    be the same blob. Either may arrive; the caller holds both."""
+
+    def __init__(self, packed: Blob, tar: Blob, size: int) -> None:
+        self.packed = packed
+        self.tar = tar
+        self.size = size
+        # The one that is being filled.
+        self.blob: Blob | None = None
+        # Nothing more will arrive.
+        self.ended = False
+        self._waiting: set[threading.Event] = set()
+        self._changes = Notifier()
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether all of it is here, and has matched its digest."""
+        return self.blob is not None and self.blob.proved
+
+    @property
+    def largest_tar(self) -> int:
+        """Bytes of its plain tar that are taken on trust."""
+        return self.size * _EXPANSION + _ALLOWANCE
+
+    def fill(self, blob: Blob) -> None:
+        """From now on this blob arrives. Readers of the other one fail."""
+        self.blob = blob
+        self._changes.notify()
+
+    def end(self) -> None:
+        """The layer is verified, or given up."""
+        self.ended = True
+        self._changes.notify()
+        for event in list(self._waiting):
+            event.set()
+
+    async def begun(self) -> None:
+        """Wait until it can be read along. Raises Withdrawn."""
+        await self._until(lambda: self.blob is not None)
+
+    async def verified(self) -> None:
+        """Wait until all of it is here, and has matched its digest. Raises Withdrawn."""
+        await self._until(lambda: self.is_verified)
+
+    def open(self) -> Readable:
+        """The file of a verified layer. Raises OSError."""
+        assert self.blob is not None
+        return self.blob.path.open("rb", buffering=0)
+
+    @contextmanager
+    def following(self, offset: int = 0) -> Iterator["Follower"]:
+        """Read along from `offset` on, after `begun`."""
+        assert self.blob is not None
+        follower = Follower(self, self.blob, offset)
+        try:
+            yield follower
+        finally:
+            follower.close()
+
+    @contextmanager
+    def unpacking(self, stop: threading.Event) -> Iterator[Readable]:
+        """The plain tar, for a thread, after `begun`. A read waits for data until `stop` is set. Raises Withdrawn."""
+        wake = threading.Event()
+        self._waiting.add(wake)
+        try:
+            with self.following() as follower:
+                yield _Bounded(self, plain(_Waiting(follower, wake, stop)))
+        finally:
+            self._waiting.discard(wake)
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        await self._changes.wait_for(lambda: condition() or self.ended)
+        if not condition():
+            raise Withdrawn("the layer was given up")
+
+
+class Follower:
+    """Reads a file that grows."""
+
+    def __init__(self, layer: ArrivingLayer, blob: Blob, offset: int) -> None:
+        self.blob = blob
+        self._layer = layer
+        self._offset = offset
+        self._truncations: int | None = None
+        self._file: int | None = None
+
+    def poll(self, size: int) -> bytes | None:
+        """Up to `size` bytes; none at the verified end, None if more is to come. Blocks. Raises Withdrawn, OSError."""
+        blob, layer = self.blob, self._layer
+        # Before the read: what is so by then holds for its result.
+        ended, proved, truncations = layer.ended, blob.proved, blob.truncations
+        data = self._read(size)
+        if data and self._truncations is None:
+            self._truncations = truncations
+        if self._truncations not in (None, blob.truncations):
+            raise Withdrawn("what had come of the layer was damaged", damaged=True)
+        self._offset += len(data)
+        if data or proved:
+            return data
+        if ended or layer.blob is not blob:
+            raise Withdrawn("the layer was given up")
+        return None
+
+    def close(self) -> None:
+        if self._file is not None:
+            os.close(self._file)
+
+    def _read(self, size: int) -> bytes:
+        if self._file is None:
+            proved = self.blob.proved
+            try:
+                self._file = os.open(self.blob.path, os.O_RDONLY | os.O_CLOEXEC)
+            except FileNotFoundError:
+                if proved:
+                    raise Withdrawn("the layer's file was removed") from None
+                return b""
+        return os.pread(self._file, size, self._offset)
+
+
+class _Waiting:
+    """A follower whose reads wait."""
+
+    def __init__(self, follower: Follower, wake: threading.Event, stop: threading.Event) -> None:
+        self._follower = follower
+        self._wake = wake
+        self._stop = stop
+
+    def read(self, size: int, /) -> bytes:
+        while (data := self._follower.poll(size)) is None:
+            if self._stop.is_set():
+                raise Withdrawn("the layer is not needed any longer")
+            self._wake.wait(POLL)
+        return data
+
+
+class _Bounded:
+    """A layer's tar, as far as it may be unpacked before it is verified."""
+
+    def __init__(self, layer: ArrivingLayer, tar: Readable) -> None:
+        self._layer = layer
+        self._tar = tar
+        self._left = layer.largest_tar
+
+    def read(self, size: int, /) -> bytes:
+        data = self._tar.read(size)
+        self._left -= len(data)
+        if self._left < 0 and not self._layer.is_verified:
+            raise Withdrawn("the layer is too large to be unpacked before it is verified")
+        return data

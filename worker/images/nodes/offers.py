@@ -1,0 +1,82 @@
+"""The layers that are arriving on this node, and the rule for which of its layers another node may have.
+
+The leader confirms that the other node needs an image of some name. It gets the layers that this node has by the same
+name; and those of other images of the same registry, if its manifest, proven by the digest in the name, has them too.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+from flota.v1.image_references import ImageReference
+from flota.worker.images.archives import Manifest, descriptor_digest, digest_of
+from flota.worker.images.arrival import ArrivingLayer
+from flota.worker.images.errors import BadImage
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """The layer `digest` of the image `name`, which has a digest or else a tag. `proven`: its manifest has it."""
+
+    name: ImageReference
+    digest: str
+    proven: bool
+
+    @classmethod
+    def of(cls, name: ImageReference, digest: str, manifests: Sequence[bytes]) -> "Wanted":
+        """`manifests` are the other node's proof."""
+        with suppress(BadImage):
+            if (manifest := proven_manifest(manifests, name.digest)) is not None:
+                return cls(name, digest, digest in manifest.layers)
+        return cls(name, digest, False)
+
+    def may_come_from(self, own: ImageReference) -> bool:
+        """Whether the layer may be given, if this node has it as part of the image of that name."""
+        return own == self.name or (self.proven and own.host == self.name.host)
+
+
+def proven_manifest(manifests: Sequence[bytes], digest: str) -> Manifest | None:
+    """The last of `manifests`, if a registry's digest is its own, or that of the first, an index that names it."""
+    if not manifests or digest_of(manifests[0]) != digest:
+        return None
+    with suppress(BadImage):
+        first, last = (Manifest(data, digest_of(data)) for data in (manifests[0], manifests[-1]))
+        named = last.digest in map(descriptor_digest, first.images()) if first.is_index else last.digest == digest
+        return last if named and not last.is_index else None
+    return None
+
+
+class Offers:
+    """The arriving layers of all pulls."""
+
+    def __init__(self) -> None:
+        self._arriving: list[tuple[ImageReference, ArrivingLayer]] = []
+        self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    @contextmanager
+    def offering(self, name: ImageReference, layers: Sequence[ArrivingLayer]) -> Iterator[None]:
+        """Offer the layers of an image for as long as the block lasts."""
+        offers = [(name, layer) for layer in layers]
+        self._arriving += offers
+        try:
+            yield
+        finally:
+            for offer in offers:
+                self._arriving.remove(offer)
+
+    @asynccontextmanager
+    async def fetching(self, digest: str) -> AsyncIterator[None]:
+        """One pull at a time fetches a layer that several need."""
+        async with self._fetching.setdefault(digest, asyncio.Lock()):
+            yield
+
+    def find(self, wanted: Wanted) -> ArrivingLayer | None:
+        """The layer, if it is arriving and may be given; of several pulls, from the one that fetches it."""
+        found = [
+            layer
+            for name, layer in self._arriving
+            if layer.packed.digest == wanted.digest and wanted.may_come_from(name)
+        ]
+        return max(found, key=lambda layer: layer.blob is not None, default=None)

@@ -1,0 +1,124 @@
+"""Fetches the layers of an image that the store lacks, unpacks them meanwhile, and offers them to other nodes.
+
+Several layers are fetched at a time, each from other nodes if they serve it (nodes/relaying.py), else from the image's
+origin. An interrupted transfer leaves its complete and partial layers for the next one to resume.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from flota.base.background import TaskGroup, to_the_end
+from flota.rpc.errors import Unavailable
+from flota.worker.images.archives import FoundImage
+from flota.worker.images.arrival import ArrivingLayer
+from flota.worker.images.errors import PullRefused, RegistryUnavailable
+from flota.worker.images.layers import Layers, chain_ids
+from flota.worker.images.nodes.fetching import OtherNodes
+from flota.worker.images.nodes.offers import Offers
+from flota.worker.images.nodes.relaying import Origin, Relay
+from flota.worker.images.progress import Report, Transfer
+from flota.worker.images.registry.partial_blobs import PartialBlobs
+
+# Concurrent layers of one image: more would share the same bandwidth, fewer leave it idle while one is slow to begin.
+_AT_ONCE = 4
+
+Store = Callable[[FoundImage], Coroutine[Any, Any, str]]
+
+
+class Transfers:
+    """`store` unpacks and stores an image, and returns its id."""
+
+    def __init__(self, layers: Layers, partial_blobs: PartialBlobs, store: Store) -> None:
+        self._layers = layers
+        self._partial_blobs = partial_blobs
+        self._store = store
+        self.offers = Offers()
+        # The other nodes of the cluster, while this node is in one.
+        self.nodes: OtherNodes | None = None
+
+    async def complete(
+        self, origin: Origin, image: FoundImage, blobs: Sequence[tuple[str, int]], report: Report
+    ) -> str:
+        """Store an image that has one name; its id. `blobs` are the digests and sizes of its layers at the origin.
+
+        Raises BadImage, Unavailable, OSError, and what `origin` raises.
+        """
+        diff_ids = image.config.diff_ids
+        chain = chain_ids(diff_ids)
+        with self._layers.pinned(chain):
+            missing = {number: blobs[number] for number, one in enumerate(chain) if one not in self._layers}
+            progress = Transfer("Downloading", report)
+            progress.sizes = dict(missing.values())
+            for digest in dict(blobs):
+                if digest not in progress.sizes:
+                    progress.say(digest, "Already exists")
+            held = {*progress.sizes, *(diff_ids[number] for number in missing)}
+            keep = False
+            self._partial_blobs.hold(held)
+            try:
+                return await self._fetch(origin, self._with_arriving(image, missing), progress)
+            except RegistryUnavailable:
+                self._layers.keep_for_retry(chain)
+                keep = True
+                raise
+            except (Unavailable, PullRefused, asyncio.CancelledError):
+                # A retry resumes from the partial layers; after other errors they are useless.
+                keep = True
+                raise
+            finally:
+                await to_the_end(self._partial_blobs.release(held, keep=keep))
+
+    def _with_arriving(self, image: FoundImage, missing: dict[int, tuple[str, int]]) -> FoundImage:
+        blob = self._partial_blobs.blob
+        # An image may have the same layer twice.
+        by_digest = {
+            digest: ArrivingLayer(blob(digest), blob(image.config.diff_ids[number]), size)
+            for number, (digest, size) in missing.items()
+        }
+        arriving = {number: by_digest[digest] for number, (digest, _) in missing.items()}
+        openers = (arriving[number].open if number in arriving else one for number, one in enumerate(image.layers))
+        return replace(image, layers=tuple(openers), arriving=arriving)
+
+    async def _fetch(self, origin: Origin, image: FoundImage, progress: Transfer) -> str:
+        (name,), layers = image.names, list(dict.fromkeys(image.arriving.values()))
+        async with AsyncExitStack() as stack:
+            stack.enter_context(self.offers.offering(name, layers))
+            relay = None
+            if self.nodes is not None:
+                manifests = [one for one in (image.index, image.manifest) if one and name.digest]
+                relay = Relay(self.nodes, origin, self._partial_blobs, str(name), image.id, manifests)
+                await stack.enter_async_context(aclosing(relay))
+            try:
+                async with TaskGroup() as group:
+                    places = asyncio.Semaphore(_AT_ONCE)
+                    for layer in layers:
+                        group.create_task(self._layer(layer, relay, origin, progress, places))
+                    stored = group.create_task(self._store(image))
+                    # At once, not when the last request has ended: other nodes wait for these layers.
+                    stored.add_done_callback(lambda _: [layer.end() for layer in layers])
+            except BaseExceptionGroup as errors:
+                # The first error is the cause; the other tasks were cancelled.
+                raise errors.exceptions[0] from None
+            return stored.result()
+
+    async def _layer(
+        self, layer: ArrivingLayer, relay: Relay | None, origin: Origin, progress: Transfer, places: asyncio.Semaphore
+    ) -> None:
+        digest = layer.packed.digest
+        note = partial(progress.note, digest)
+        async with places, self.offers.fetching(digest):
+            if layer.packed.proved or layer.tar.proved:
+                # Another pull has fetched it.
+                layer.fill(layer.packed if layer.packed.proved else layer.tar)
+            elif relay is not None and layer.size:
+                await relay.fetch(layer, note)
+            if not layer.is_verified:
+                layer.fill(layer.packed)
+                await origin.layer(self._partial_blobs, digest, layer.size, note)
+        layer.end()
+        progress.done[digest] = layer.size
+        progress.say(digest, "Download complete")
