@@ -97,16 +97,16 @@ class DockerSwarm:
         token = first.api.inspect_swarm()["JoinTokens"]["Manager" if manager else "Worker"]
         node.api.join_swarm([f"{first.address}:2377"], token, advertise_addr=node.address)
 
-    def create(self, name: str, replicas: int, via: int = 0) -> None:
+    def create(self, name: str, replicas: int, via: int = 0, *, image: str = IMAGE, parallelism: int = 5) -> None:
         container = docker.types.ContainerSpec(
-            IMAGE, command=list(COMMAND[:1]), args=list(COMMAND[1:]), stop_grace_period=0
+            image, command=list(COMMAND[:1]), args=list(COMMAND[1:]), stop_grace_period=0
         )
         api = self.nodes[via].impatient if via else self.nodes[via].api
         api.create_service(
             docker.types.TaskTemplate(container),
             name=name,
             mode=docker.types.ServiceMode("replicated", replicas),
-            update_config=docker.types.UpdateConfig(parallelism=5, delay=0, monitor=0, order="stop-first"),
+            update_config=docker.types.UpdateConfig(parallelism=parallelism, delay=0, monitor=0, order="stop-first"),
         )
 
     def _update(self, name: str, change: Any) -> None:

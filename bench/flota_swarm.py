@@ -61,8 +61,11 @@ class FlotaSwarm:
             archive = Path(folder) / f"{IMAGE}.tar"
             busybox.write_archive(archive, IMAGE)
             self._lab = Lab.up(_NAME, managers=3, workers=machines - 3, load=[archive], swarm=False)
+        self._connect(machines)
+
+    def _connect(self, machines: int) -> None:
         options = [("grpc.default_authority", "localhost"), ("grpc.use_local_subchannel_pool", 1)]
-        self._nodes = list(self.lab.nodes.values())
+        self._nodes = list(self.lab.nodes.values())[:machines]
         self.machines = machines
         self._channels = [grpc.insecure_channel(node.host, options) for node in self._nodes]
 
@@ -79,15 +82,15 @@ class FlotaSwarm:
         )
         LocalStub(self._channels[index]).Join(request, timeout=_LIMIT)
 
-    def create(self, name: str, replicas: int, via: int = 0) -> None:
+    def create(self, name: str, replicas: int, via: int = 0, *, image: str = IMAGE, parallelism: int = 5) -> None:
         container = ContainerSpec(
-            image=IMAGE, command=COMMAND[:1], args=COMMAND[1:], stop_grace_period=Duration(seconds=0)
+            image=image, command=COMMAND[:1], args=COMMAND[1:], stop_grace_period=Duration(seconds=0)
         )
         spec = ServiceSpec(
             annotations=Annotations(name=name),
             task=TaskSpec(container=container),
             replicated=ReplicatedService(replicas=replicas),
-            update=UpdateConfig(parallelism=5, delay=Duration(), monitor=Duration()),
+            update=UpdateConfig(parallelism=parallelism, delay=Duration(), monitor=Duration()),
         )
         request = CreateServiceRequest(spec=spec)
         answer = self._control(via).CreateService(request, timeout=IMPATIENCE if via else _LIMIT)
