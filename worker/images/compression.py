@@ -121,7 +121,7 @@ class _Streams:
                 if result:
                     return result
             return b""
-        except (zlib_ng.error, lzma.LZMAError, OSError, ValueError) as error:
+        except (zlib_ng.error, lzma.LZMAError, OSError, ValueError) as error:  # type: ignore[misc]  # a wrong stub
             raise Damaged(f"the {self._what} data is damaged: {error}") from None
 
 
