@@ -693,6 +693,7 @@ class UpdateStatus(_message.Message):
     PAUSED_BY_USER_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
     RETRIED_AT_FIELD_NUMBER: _builtins.int
+    PREFETCH_FIELD_NUMBER: _builtins.int
     state: Global___UpdateStatus.State.ValueType
     message: _builtins.str
     """For people: why it is paused, what it rolls back."""
@@ -713,6 +714,10 @@ class UpdateStatus(_message.Message):
     def retried_at(self) -> _timestamp_pb2.Timestamp:
         """When it was last resumed after a failure: tasks that failed before do not count again."""
 
+    @_builtins.property
+    def prefetch(self) -> Global___ImagePrefetch:
+        """Which nodes have fetched the update's images. Unset when it is over."""
+
     def __init__(
         self,
         *,
@@ -725,14 +730,69 @@ class UpdateStatus(_message.Message):
         paused_by_user: _builtins.bool = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
         retried_at: _timestamp_pb2.Timestamp | None = ...,
+        prefetch: Global___ImagePrefetch | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "message", b"message", "paused_by_user", b"paused_by_user", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["completed_at", b"completed_at", "failed_task_id", b"failed_task_id", "failure", b"failure", "message", b"message", "paused_by_user", b"paused_by_user", "prefetch", b"prefetch", "resumed_at", b"resumed_at", "retried_at", b"retried_at", "started_at", b"started_at", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateStatus: _TypeAlias = UpdateStatus  # noqa: Y015
+
+@_typing.final
+class ImagePrefetch(_message.Message):
+    """ImagePrefetch is what nodes have answered when they were asked to fetch the images of an update."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class FailedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    FETCHED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    spec_version: _builtins.int
+    """The index of the service's spec_version; for another one nothing is known."""
+    @_builtins.property
+    def fetched(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of the nodes that have them."""
+
+    @_builtins.property
+    def failed(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Ids of the nodes that cannot get them → why."""
+
+    def __init__(
+        self,
+        *,
+        spec_version: _builtins.int = ...,
+        fetched: _abc.Iterable[_builtins.str] | None = ...,
+        failed: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "fetched", b"fetched", "spec_version", b"spec_version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ImagePrefetch: _TypeAlias = ImagePrefetch  # noqa: Y015
 
 @_typing.final
 class Decision(_message.Message):
