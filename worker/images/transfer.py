@@ -99,7 +99,7 @@ class Transfers:
                         group.create_task(self._layer(layer, relay, origin, progress, places))
                     stored = group.create_task(self._store(image))
                     # At once, not when the last request has ended: other nodes wait for these layers.
-                    stored.add_done_callback(lambda _: [layer.end() for layer in layers])
+                    stored.add_done_callback(lambda _: _end(layers))
             except BaseExceptionGroup as errors:
                 # The first error is the cause; the other tasks were cancelled.
                 raise errors.exceptions[0] from None
@@ -122,3 +122,8 @@ class Transfers:
         layer.end()
         progress.done[digest] = layer.size
         progress.say(digest, "Download complete")
+
+
+def _end(layers: Sequence[ArrivingLayer]) -> None:
+    for layer in layers:
+        layer.end()
