@@ -160,6 +160,7 @@ class NodeDescription(_message.Message):
     DOOR_FAULTS_FIELD_NUMBER: _builtins.int
     NETWORK_DEVICES_FIELD_NUMBER: _builtins.int
     COPIES_VOLUMES_FIELD_NUMBER: _builtins.int
+    PREFETCHES_IMAGES_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -171,6 +172,8 @@ class NodeDescription(_message.Message):
     """Why its front door answers no requests, or would answer none if a service had a route; empty = it does."""
     copies_volumes: _builtins.bool
     """Its worker sends and keeps copies of volumes, and obeys leases."""
+    prefetches_images: _builtins.bool
+    """Its worker answers Agent.PrefetchImages."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -229,10 +232,11 @@ class NodeDescription(_message.Message):
         door_faults: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         network_devices: _abc.Iterable[_builtins.str] | None = ...,
         copies_volumes: _builtins.bool = ...,
+        prefetches_images: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
