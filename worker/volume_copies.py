@@ -18,6 +18,7 @@ import structlog
 from flota.base.background import to_the_end
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
+from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
 from flota.worker.runtime import mounts
 from flota.worker.transfer import journal, sessions
@@ -127,7 +128,8 @@ class Copies:
             if copy is None or not copy.serial:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
             # A round of copies may have come after the one that the managers know.
-            if copy.name != name and not state <= (copy.epoch, copy.serial) < (new_state[0], 0):
+            is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and request.serial < MOVE_SERIALS
+            if copy.name != name and (copy.epoch, copy.serial) != state and not is_later:
                 raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
             aside = await self._set_aside(there) if there is not None else ""
             if copy.name != name:

@@ -72,7 +72,8 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
             # The service's own event says it.
             return None
         case VolumeHome() as home:
-            action, attributes = volume_events.of_copies(home, old)
+            moved = volume_events.of_move(home, old, lambda id: _hostname(id, store))
+            action, attributes = moved or volume_events.of_copies(home, old)
         case Stack() | StoredRevision() | StackRun() | StackBatch() | BackupTarget():
             return None
         case BackupStatus() as status:
@@ -90,6 +91,11 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
     )
     made.version.index = event.index
     return made
+
+
+def _hostname(node_id: str, store: Store) -> str:
+    node = store.nodes.get(node_id)
+    return node.description.hostname if node is not None else node_id
 
 
 def _named(thing: StoreObject) -> dict[str, str] | None:

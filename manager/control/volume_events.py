@@ -1,7 +1,22 @@
-"""What users are told of a change of a volume's copies. Pure."""
+"""What users are told of a change of a volume's copies, and of its moves. Pure."""
+
+from collections.abc import Callable
 
 from flota.manager.clock import seconds
-from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.objects_pb2 import VolumeHome, VolumeMove
+
+
+def of_move(home: VolumeHome, old: object, name_of: Callable[[str], str]) -> tuple[str, dict[str, str]] | None:
+    """The action and its attributes; None unless a move has begun, changed the home, or failed for a new reason."""
+    move, before = home.move, old.move if isinstance(old, VolumeHome) else VolumeMove()
+    named = {"name": home.name, "node.old": name_of(move.source_id), "node.new": name_of(move.target_id)}
+    if move.phase == VolumeMove.PHASE_COPYING and move.id != before.id:
+        return "move", named
+    if move.phase == VolumeMove.PHASE_ARRIVED != before.phase:
+        return "moved", named
+    if move.phase == VolumeMove.PHASE_FAILED and (move.phase, move.error) != (before.phase, before.error):
+        return "move-failed", named | {"reason": move.error}
+    return None
 
 
 def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]]:

@@ -81,6 +81,7 @@ class TransferCalls:
                     if request.serial:
                         await stack.enter_async_context(self._copies.unused(first.name))
                     async for progress in sender.send_pass(first.epoch, request.serial, settle=not request.serial):
+                        progress.users.extend(sorted(self._volumes.users(first.name)) if progress.done else ())
                         yield progress
                     request = await anext(requests, None)
 

@@ -22,5 +22,22 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
     async def remove(wanted: str) -> None:
         found = await lookup.node(session, wanted)
         await session.control.RemoveNode(RemoveNodeRequest(node_id=found.id, force=force))
+        if names := await _homes_on(session, found.id):
+            session.warn(
+                f"volume {', '.join(names)} stays on {wanted}; `flota service ps` shows which tasks wait for it"
+            )
 
     await remove_each(session, nodes, remove)
+
+
+async def _homes_on(session: Session, node_id: str) -> list[str]:
+    """The node is removed by now: a failure here must not say otherwise."""
+    import grpc
+
+    from flota.v1.volume_copies_pb2 import ListHomesRequest
+
+    try:
+        answer = await session.volume_copies.ListHomes(ListHomesRequest())
+    except grpc.aio.AioRpcError:
+        return []
+    return sorted(home.name for home in answer.homes if home.node_id == node_id)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from flota.cli.doctor.backups import backup_findings
 from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.cli.doctor.moves import move_findings
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -120,6 +121,7 @@ async def cluster(session: Session) -> list[Finding]:
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *volumes_on_loss(stored, services),
+        *await move_findings(session),
         *await backup_findings(session),
         *clocks(tasks, names),
     ]

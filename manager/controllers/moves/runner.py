@@ -53,6 +53,9 @@ class Runner:
         self._store, self._clock, self._nodes, self._rng = store, clock, nodes, rng
         self._waiters: set[asyncio.Event] = set()
         self._adopted: list[VolumeHome] = []
+        # Who had the volumes after the last pass, and one of them for which the tasks would stop in vain.
+        self._users: list[str] = []
+        self._stranger = ""
 
     def changed(self) -> None:
         """Decide again."""
@@ -73,7 +76,7 @@ class Runner:
         if self._phase() == VolumeMove.PHASE_ARRIVED:
             left = await self._retire_source()
             step = await self._until(Action.FINISH, Action.NOTHING)
-            await self._write(lambda tx: writes.finish(tx, move, step.why or left, self._clock.now()))
+            await self._write(lambda tx: writes.finish(tx, move, step.why or left, not left, self._clock.now()))
         elif self._phase() == VolumeMove.PHASE_FAILED:
             for home in self._adopted:
                 # If the target cannot be reached, the next transfer to it does this.
@@ -91,9 +94,12 @@ class Runner:
             passes: list[Pass] = []
             await _all_of(self._fetch_images(group), self._catch_up(group, passes, stack))
             while (step := self._step()).action is not Action.HAND_OVER:
-                if step.action is Action.STOP:
+                is_copying = self._phase() == VolumeMove.PHASE_COPYING
+                self._stranger = targets.stranger(self._group(), self._users, self._store) if is_copying else ""
+                if step.action is Action.STOP and not self._stranger:
                     await self._stop_tasks()
-                elif step.action is Action.COPY:
+                elif is_copying:
+                    self._step()
                     await asyncio.sleep(_IDLE_GAP)
                     await self._round(passes, 0)
                 else:
@@ -143,6 +149,7 @@ class Runner:
     def _begin_pass(self) -> None:
         self.status.pass_number += 1
         self.status.ClearField("progress")
+        self._users.clear()
 
     async def _round(self, passes: list[Pass], serial: int) -> None:
         self._begin_pass()
@@ -160,6 +167,7 @@ class Runner:
                     total.sent_bytes += progress.sent_bytes - last.sent_bytes
                     self.status.sent_bytes += progress.sent_bytes - last.sent_bytes
                     last = progress
+                self._users += last.users
         except TimeoutError:
             raise Unavailable(f"the last pass made no progress for {_STALL_LIMIT:g} s") from None
 
@@ -217,6 +225,8 @@ class Runner:
     def _step(self) -> Step:
         step = decide(self._move, self._store, self._clock.now(), caught_up=True)
         self.status.waits_for = step.why if step.action in (Action.COPY, Action.WAIT) else ""
+        if self._stranger:
+            self.status.waits_for = f"{self._stranger} to let go of the volume"
         return step
 
     async def _until(self, *actions: Action) -> Step:

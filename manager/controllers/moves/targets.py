@@ -1,5 +1,6 @@
 """Which nodes can take a group of volumes with their tasks, and why others cannot. Pure."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from flota.manager.controllers.moves.groups import Group, group_of
@@ -59,8 +60,13 @@ def misfit(group: Group, node: Node, picture: Picture, tables: ReadTables) -> st
 
 
 def in_order(group: Group, picture: Picture, tables: ReadTables) -> list[Node]:
-    """All other nodes, the best first: one with a copy, with few tasks. After two failures the last target is last."""
+    """All other nodes, the best first: one with a copy, with few tasks.
+
+    Last come the target of two failures, and the node with the only whole copy, which would be none during the move.
+    """
     last = group.homes[0].move
+    avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
+    avoided.update([last.target_id] if last.failures >= 2 else [])
     copies = {f"{name}.copy" for name in group.names}
     services = {task.service_id for task in group.future}
 
@@ -68,25 +74,31 @@ def in_order(group: Group, picture: Picture, tables: ReadTables) -> list[Node]:
         siblings = sum(picture.nodes.by_service.get(id, {}).get(node.id, 0) for id in services)
         load = picture.nodes.nodes[node.id].active + len(tables.volume_homes.by("target", node.id))
         has = len(copies.intersection(volume.name for volume in node.description.volumes))
-        return last.failures >= 2 and node.id == last.target_id, siblings, -has, load, node.id
+        return node.id in avoided, siblings, -has, load, node.id
 
     return sorted((info.node for info in picture.nodes.nodes.values() if info.id != group.node_id), key=rank)
 
 
 def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> str:
     """Why the volumes cannot leave their node; empty if they can."""
-    followers = {task.service_id for task in group.future}
     for name in group.names:
         if name not in source.volumes:
             return f"it has no volume {name}"
         if obstacle := source.volumes[name].obstacle:
             return obstacle
-        for user in source.volumes[name].users:
-            task = tables.tasks.get(user)
-            if task is None:
-                return f"container {user[:12]} has volume {name}, and belongs to no service that could move it"
-            if task.service_id not in followers:
-                return f"service {task.service_annotations.name} uses volume {name}, and has one on each of its nodes"
+        if user := stranger(group, source.volumes[name].users, tables):
+            return f"volume {name} is used by {user}, which cannot move with it"
+    return ""
+
+
+def stranger(group: Group, users: Iterable[str], tables: ReadTables) -> str:
+    """For people: one of a volume's users that the move would not stop; empty if there is none."""
+    followers = {task.service_id for task in group.future}
+    for user in users:
+        if (task := tables.tasks.get(user)) is None:
+            return f"container or backup {user[:16]}"
+        if task.service_id not in followers:
+            return f"service {task.service_annotations.name}"
     return ""
 
 

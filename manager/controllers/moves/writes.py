@@ -91,13 +91,18 @@ def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
         tx.update(changed)
 
 
-def finish(tx: Transaction, move: VolumeMove, remark: str, now: float) -> None:
-    """`remark` says what is left undone."""
+def finish(tx: Transaction, move: VolumeMove, remark: str, is_retired: bool, now: float) -> None:
+    """`remark` says what is left undone. A source that is not retired is set aside when it answers again."""
     stored = homes_in(move, tx)
     if stored and stored[0].move.phase == VolumeMove.PHASE_ARRIVED:
         done = _in_phase(stored[0].move, VolumeMove.PHASE_DONE, now)
         done.error, done.failures = remark[:_LONGEST_ERROR], 0
-        _write(tx, stored, done)
+        for home in stored:
+            changed = _with(home, done)
+            if not is_retired:
+                source = name_of(move.source_id, tx)
+                changed.former_homes.add(node_id=move.source_id, hostname=source, epoch=move.epochs[home.id])
+            tx.update(changed)
 
 
 def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:

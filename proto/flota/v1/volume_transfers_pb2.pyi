@@ -355,12 +355,17 @@ class PassProgress(_message.Message):
     SEEN_FILES_FIELD_NUMBER: _builtins.int
     SENT_BYTES_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     seen_bytes: _builtins.int
     """Size of the files that were looked at, without holes."""
     seen_files: _builtins.int
     sent_bytes: _builtins.int
     done: _builtins.bool
     """The receiver has synced, and its tree has the sender's digest."""
+    @_builtins.property
+    def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `done`, of a move: the containers and backups that have the volume."""
+
     def __init__(
         self,
         *,
@@ -368,10 +373,11 @@ class PassProgress(_message.Message):
         seen_files: _builtins.int = ...,
         sent_bytes: _builtins.int = ...,
         done: _builtins.bool = ...,
+        users: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "seen_bytes", b"seen_bytes", "seen_files", b"seen_files", "sent_bytes", b"sent_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "seen_bytes", b"seen_bytes", "seen_files", b"seen_files", "sent_bytes", b"sent_bytes", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

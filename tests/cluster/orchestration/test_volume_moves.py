@@ -60,10 +60,15 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
 
         assert "runs no tasks" in m1.flota("node", "update", "--availability", "drain", "--wait", "w1")
         assert is_on("m1")
+        events = m1.flota("events", "--since", "10m", "--until", "0s", "--filter", "type=volume")
+        assert (events.count(" moved "), events.count(" move-failed ")) == (4, 2)
         said = m1.flota("service", "logs", "--raw", "db").split()
         said = sorted(int(word) for word in said if word.isdigit())
         assert said == list(range(1, len(said) + 1))
         assert (here / "data/_data/count").read_text().split()[: len(said)] == list(map(str, said))
+
+        m1.flota("node", "update", "--availability", "drain", "--wait", "m1")
+        assert "data, wal cannot leave m1: w1: its availability is drain" in m1.flota("doctor", check=False)
 
 
 @pytest.mark.soak

@@ -31,6 +31,7 @@ class Disks:
         self.volumes, self.copies = defaultdict(set), {}
         self.first_pass, self.free, self.fails = 5.0, 1 << 40, lambda call: False
         self.faults: list[str] = []
+        self.users: list[str] = []
         started, start_leader = world.promises.started, world.start_leader
 
         def start(program) -> None:
@@ -100,7 +101,7 @@ class Disks:
             what = "last pass" if serial else "pass"
             await self.call(what, source_id, target_id, seconds=seconds.pop() if seconds else 0.2)
             self.copies[target_id, name] = (serial, state)
-            yield PassProgress(done=True)
+            yield PassProgress(done=True, users=self.users)
 
         yield one_pass
 
@@ -257,6 +258,19 @@ async def test_a_node_that_cannot_run_a_reader_is_refused(world, disks, db, home
     await world.deploy(reader)
     with pytest.raises(Refused, match=r"reader\.1: (it does not fulfil|1024 MiB are asked for)"):
         await disks.move("data", target)
+
+
+@pytest.mark.parametrize("case", ["backup-1"])
+@story
+async def test_no_task_stops_while_a_backup_has_the_volume(world, disks, db, home, case) -> None:
+    await disks.move("data", target := other(world, home))
+    disks.users = [case]
+    await asyncio.sleep(60)
+    assert [program.ended for program in world.runs(db)] == [None]
+    assert case in disks.moves.runners[disks.last().id].status.waits_for
+    disks.users = []
+    await asyncio.sleep(10)
+    assert machines(world, db) == [target]
 
 
 async def weather(seed: int) -> None:
