@@ -54,8 +54,8 @@ bench: setup ## the same workload on flota and on a real Docker Swarm, side by s
 soak: setup ## the long simulations: make soak SEEDS=20000
 	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n $(JOBS) -m soak --timeout 0
 
-storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20
-	@$(PYTHON) -m tests.storm $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES))
+storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20 PART=volumes
+	@$(PYTHON) -m tests.storm $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(PART),--part $(PART))
 
 deb: packaging ## flota as a package for Debian 12 and 13 and Ubuntu 24.04, in build/ (VERSION=1.2.0+1 names it)
 	@tools/deb/build $(if $(VERSION),--version $(VERSION))

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from flota.v1.notifications_pb2 import Notifier
 
 # For `notify add --on`. Each has its check in manager/controllers/notifications/conditions.py.
-TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk")
+TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk", "copies")
 
 
 def topics_text(notifier: Notifier) -> str:

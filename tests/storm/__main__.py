@@ -1,4 +1,4 @@
-"""python -m tests.storm [--seed N] [--minutes M] [--only FAULT…]: exits with 1 unless every count is 0."""
+"""python -m tests.storm [--seed N] [--minutes M] [--part PART] [--only FAULT…]: fails unless every count is 0."""
 
 import argparse
 import os
@@ -12,38 +12,53 @@ from pathlib import Path
 from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.needs import TOOLS
-from tests.storm import checks, faults, image
+from tests.storm import checks, faults, image, volumes
 from tests.storm.storm import Storm
+
+PARTS = {"services": faults.FAULTS, "volumes": volumes.FAULTS}
 
 
 def main():
-    kinds = {fault.__name__: fault for fault in faults.FAULTS}
+    kinds = list(dict.fromkeys(fault.__name__ for some in PARTS.values() for fault in some))
     parser = argparse.ArgumentParser(prog="python -m tests.storm")
     parser.add_argument("--seed", type=int, default=random.randrange(100_000))
-    parser.add_argument("--minutes", type=float, default=5.0, help="how long faults go on")
+    parser.add_argument("--minutes", type=float, default=5.0, help="how long faults go on, in each part")
+    parser.add_argument("--part", choices=PARTS, help="only this one")
     parser.add_argument("--only", nargs="+", choices=kinds, metavar="FAULT", help=f"some of: {', '.join(kinds)}")
     options = parser.parse_args()
-    chosen = [kinds[name] for name in options.only] if options.only else faults.FAULTS
     os.environ["PATH"] += f":{TOOLS['haproxy'].parent}"
     # Take the lab down in any case.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    evidence = Path(f"build/storm/{options.seed}")
-    print(f"seed {options.seed}, {options.minutes:g} minutes", flush=True)
+    outcomes = []
+    for part in [options.part] if options.part else PARTS:
+        if chosen := [fault for fault in PARTS[part] if fault.__name__ in (options.only or kinds)]:
+            outcomes.append(_run(part, chosen, options.seed, options.minutes))
+    if not outcomes:
+        parser.error(f"the part {options.part} has none of these faults")
+    return 0 if all(outcomes) else 1
+
+
+def _run(part, chosen, seed, minutes):
+    """Whether all is well."""
+    of_volumes = part == "volumes"
+    evidence = Path(f"build/storm/{seed}{'-volumes' if of_volumes else ''}")
+    print(f"{part}: seed {seed}, {minutes:g} minutes", flush=True)
     with (
         # The lab's nodes see /var/tmp.
         tempfile.TemporaryDirectory(prefix="storm-", dir="/var/tmp") as folder,
         Lab.up(f"storm{os.getpid()}", managers=3, workers=3, load=[image.archive()], forked=True) as lab,
         Swarm(lab) as swarm,
     ):
-        storm = Storm(swarm, Path(folder), options.seed)
+        storm = (volumes.VolumeStorm if of_volumes else Storm)(swarm, Path(folder), seed)
         try:
-            storm.run(options.minutes * 60, chosen, faults.WORK)
+            storm.run(minutes * 60, chosen, *(() if of_volumes else (faults.WORK,)))
         finally:
             _keep_evidence(storm, evidence)
-    text, well = checks.report(storm.record)
+    text, well = checks.report(storm.record, volumes.ROWS if of_volumes else checks.ROWS)
+    text += f"\n\n{volumes.summary(storm.record)}" if of_volumes else ""
     (evidence / "report").write_text(f"{text}\n")
-    print(f"{text}\n\nseed {options.seed}; the nodes' logs and every container's times are in {evidence}")
-    return 0 if well else 1
+    print(f"{text}\n\nseed {seed}; the nodes' logs and every container's times are in {evidence}\n")
+    return well
 
 
 def _keep_evidence(storm, folder):

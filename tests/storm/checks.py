@@ -176,10 +176,10 @@ ROWS = (
 _MOST_SHOWN = 5
 
 
-def report(record):
+def report(record, rows=ROWS):
     """The findings and the table as text, and whether all is well."""
     details, table, well = [], [], True
-    for row in ROWS:
+    for row in rows:
         found = sorted(row.check(record))
         among = row.among(record) if row.among else None
         well = well and not found and among != 0

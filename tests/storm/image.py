@@ -38,8 +38,8 @@ class Image:
 IMAGES = {
     "storm/postgres:latest": Image(
         programs=(
-            *(f"{_POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql")),
-            *(f"{_POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball")),
+            *(f"{_POSTGRES}/bin/{name}" for name in ("postgres", "initdb", "psql", "pg_amcheck")),
+            *(f"{_POSTGRES}/lib/{name}.so" for name in ("plpgsql", "dict_snowball", "amcheck")),
         ),
         data=("usr/share/postgresql/15",),
         owned=("data", "var/run/postgresql", "usr/share/zoneinfo"),

@@ -28,10 +28,12 @@ _UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, Upda
 
 
 class Storm:
+    record_kind = Record
+
     def __init__(self, swarm, folder, seed):
         self.swarm, self.lab, self.folder = swarm, swarm.lab, folder
         self.random = Random(seed)
-        self.record = Record()
+        self.record = self.record_kind()
         self.witness = Witness(folder, self.record)
         self.managers = [name for name in self.lab.nodes if name.startswith("m")]
         # The node that the next fault shall hit, if it hits one.
@@ -39,10 +41,10 @@ class Storm:
         self._entries = itertools.cycle(itertools.product((WEB_PORT, DOOR_PORT), self.lab.nodes.values()))
 
     def run(self, seconds, faults, work):
-        with _repeated(self.witness.look, 0.1):
+        with repeated(self.witness.look, 0.1):
             self._begin()
-            with _repeated(self._read_verdicts, 1.0), _repeated(self._read_schedule, 1.0):
-                with ThreadPoolExecutor(64) as clients, _repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND):
+            with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0):
+                with ThreadPoolExecutor(64) as clients, repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND):
                     self._rounds(now() + seconds, faults, work)
                     self._recover()
                 self._read_rows()
@@ -273,7 +275,7 @@ def _request(node, port):
 
 
 @contextmanager
-def _repeated(step, seconds):
+def repeated(step, seconds):
     """Call `step` on a thread while the block lasts. Its error ends the storm: a blind observer would report zeros."""
     over = threading.Event()
 

@@ -63,11 +63,11 @@ if [ ! -d /data/cluster ]; then
 fi
 exec postgres -D /data/cluster -c listen_addresses=* -c shared_buffers=8MB -c jit=off -c autovacuum=off
 """
-_PSQL = "PGCONNECT_TIMEOUT=3 timeout 10 psql -h db -U postgres -qAt"
+PSQL = "PGCONNECT_TIMEOUT=3 timeout 10 psql -h db -U postgres -qAt"
 _CLIENT = f"""
 while sleep 0.5; do
   read -r time _ </proc/uptime
-  {_PSQL} -c "insert into entries values ('$TASK-$time')" && echo "$time $TASK-$time" >>/storm/acknowledged
+  {PSQL} -c "insert into entries values ('$TASK-$time')" && echo "$time $TASK-$time" >>/storm/acknowledged
 done
 """
 _IDLE = "exec sleep 2147483647"
@@ -111,5 +111,5 @@ def job(name):
 
 def dump():
     """A job that writes the database's rows to /storm/stored."""
-    script = f"{_PSQL} -c 'select id from entries' >/storm/stored.new && mv /storm/stored.new /storm/stored"
+    script = f"{PSQL} -c 'select id from entries' >/storm/stored.new && mv /storm/stored.new /storm/stored"
     return Workload("dump", script, "storm/postgres:latest", flags=("--mode", "replicated-job"))

@@ -17,6 +17,7 @@ from flota.manager.controllers.acme.expiry import listed
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.orchestrator.update_status import is_under_way
 from flota.manager.store import Store
+from flota.manager.store.schema import ANY_COPIED
 from flota.rpc.auth.site_certificates import Summary, warning_time
 from flota.specs import backup_status
 from flota.specs.convergence import reason
@@ -178,6 +179,12 @@ async def full_disks(store: Store, now: float) -> AsyncIterator[Condition]:
             yield Condition(node.id, f"the disk of node {_name(node)} is nearly full: it gets no new tasks")
 
 
+async def copies_behind(store: Store, now: float) -> AsyncIterator[Condition]:
+    async for home in each(store.volume_homes.by("copied", ANY_COPIED)):
+        if home.copy_trouble:
+            yield Condition(home.id, f"the copies of volume {home.name} are behind: {home.copy_trouble}")
+
+
 CHECKS: dict[str, Check] = {
     "node": lost_nodes,
     "replicas": short_services,
@@ -186,6 +193,7 @@ CHECKS: dict[str, Check] = {
     "backup": failed_backups,
     "certificate": ending_certificates,
     "disk": full_disks,
+    "copies": copies_behind,
 }
 
 
