@@ -1,0 +1,99 @@
+"""What users are promised about their data (docs/volume-copies.md), judged by what programs find on their disks.
+
+Every program adds a row to each of its volumes twice a second.
+
+1. Two programs of a service never run at once.
+2. A program finds exactly the rows of its predecessors. After a promotion it may lack the last ones, but none from
+   before the time that was stated for the copy.
+3. Its volumes are of one moment.
+4. The managers promote no copy while they know of a newer one.
+5. Every row is on some disk in the end, unless a disk was lost.
+"""
+
+import asyncio
+import math
+import os
+from collections import defaultdict
+
+from flota.manager.clock import seconds
+from tests.simulation.orchestration.rules import BrokenRule
+
+
+class Promises:
+    """For machines.py, like orchestration/promises.py."""
+
+    def __init__(self, world):
+        self._world = world
+        self.programs = []
+        self.promotions = self.moves = 0
+        # Every row with its machine; by service the rows that count, with their times; and from when on they may lack.
+        self._written = {}
+        self._history = defaultdict(list)
+        self._may_lack_from = defaultdict(lambda: math.inf)
+        self._files = []
+        self._homes = {}
+        self._broken = []
+
+    def close(self):
+        for _, files in self._files:
+            for file in files:
+                os.close(file)
+
+    def _break(self, what):
+        self._broken.append(f"{what}, at {self._world.clock.now() % 10_000:.2f}")
+
+    def started(self, program):
+        name = program.task.service_annotations.name
+        if any(other.ended is None and other.task.service_id == program.task.service_id for other in self.programs):
+            self._break(f"two writers of {name}")
+        self.programs.append(program)
+        mounts = [one for one in program.task.spec.container.mounts if not one.volume_driver.options]
+        paths = [program.machine.volumes.mountpoint(mount.source) / "rows" for mount in mounts]
+        if not paths:
+            return
+        first, *others = [path.read_text().split() if path.exists() else [] for path in paths]
+        history, limit = self._history[name], self._may_lack_from.pop(name, math.inf)
+        if any(other != first for other in others):
+            self._break(f"the volumes of {name} are of different moments")
+        elif first != [row for row, _ in history[: len(first)]]:
+            self._break(f"{name} finds rows that are not its predecessors'")
+        elif len(first) < len(history) and history[len(first)][1] < limit - 0.001:
+            self._break(f"{name} finds an older state: {len(first)} of {len(history)} rows")
+        del history[len(first) :]
+        self._files.append((program, [os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) for path in paths]))
+
+    def stopped(self, program):
+        """Any may be."""
+
+    def check(self):
+        """After every transaction."""
+        for home in self._world.store.volume_homes:
+            old, self._homes[home.id] = self._homes.get(home.id, home), home
+            if home.promoted != old.promoted:
+                self.promotions += 1
+                for name in home.writers:
+                    self._may_lack_from[name] = min(self._may_lack_from[name], seconds(home.promoted.taken_at))
+                if any(copy.serial > home.promoted.serial for copy in old.copies):
+                    self._break(f"an older copy of {home.name} is promoted")
+            elif home.epoch != old.epoch:
+                self.moves += 1
+
+    async def watch(self):
+        while not self._broken:
+            await asyncio.sleep(0.5)
+            for program, files in self._files:
+                if program.ended is None:
+                    self._write(program, files)
+        raise BrokenRule(f"{self._broken[0]}\n{self._world.picture()}")
+
+    def _write(self, program, files):
+        row = str(len(self._written))
+        for file in files:
+            os.write(file, f"{row}\n".encode())
+        self._written[row] = program.machine
+        self._history[program.task.service_annotations.name].append((row, self._world.clock.now()))
+
+    def check_nothing_is_destroyed(self):
+        kept = {row for path in self._world.folder.glob("*/volumes/*/_data/rows") for row in path.read_text().split()}
+        if lost := self._written.keys() - kept:
+            raise BrokenRule(f"{len(lost)} rows are on no disk")

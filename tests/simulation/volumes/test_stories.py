@@ -1,0 +1,175 @@
+"""What docs/volume-copies.md says about single failures."""
+
+import asyncio
+from functools import wraps
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from flota.manager.control.event_summaries import summarize
+from flota.manager.controllers.notifications import conditions
+from flota.manager.dispatcher.volume_users import writers_of_copies
+from flota.manager.metrics.volume_copies import CopyMetrics
+from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
+from tests.simulation.orchestration.test_homes import errors, machines, set_swarm
+from tests.simulation.virtual_time import run
+from tests.simulation.volumes.test_storms import deploy
+from tests.simulation.volumes.world import World
+
+
+def story(mount, nodes=3):
+    """The test gets a world, and a service with this mount that has run for a while."""
+
+    def decorate(test):
+        async def main():
+            async with World(1).alive(nodes) as world:
+                await set_swarm(world)
+                service_id = await deploy(world, "db", [f"source=data,{mount}"])
+                await asyncio.sleep(8)
+                await test(world, service_id)
+                await asyncio.sleep(0.5)
+
+        def in_a_world():
+            run(main())
+
+        wraps(test)(in_a_world)
+        del in_a_world.__wrapped__
+        return in_a_world
+
+    return decorate
+
+
+def home(world):
+    [only] = world.store.volume_homes
+    return only
+
+
+async def promote(world, **request):
+    return await world.on_the_leader(world.service.PromoteVolume(PromoteVolumeRequest(name="data", **request), None))
+
+
+@story("copies=2,every=5s", nodes=2)
+async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(world, service_id):
+    registry = CollectorRegistry()
+    metrics = CopyMetrics(world.store, registry)
+
+    async def is_behind():
+        metrics.look()
+        found = await conditions.look(world.store, world.clock.now(), ["copies"])
+        assert registry.get_sample_value("flota_volume_copies_behind", {"volume": "data"}) == bool(found)
+        return bool(found)
+
+    holder = world.machine(home(world).copies[0].node_id)
+    with world.store.watch("volume_home") as changes:
+        assert not await is_behind()
+        holder.cut()
+        await asyncio.sleep(20)
+        assert await is_behind()
+        holder.set()
+        await asyncio.sleep(15)
+        assert not await is_behind()
+        events = list(filter(None, (summarize(event, world.store) for event in changes.drain())))
+    assert [(event.kind, event.action) for event in events] == [("volume", "behind"), ("volume", "current")]
+    assert "does not answer" in events[0].attributes["reason"]
+    assert len(world.runs(service_id)) == 1
+
+
+@story("copies=2,every=5s")
+async def test_another_node_takes_over_the_copy_of_one_that_stays_away(world, service_id):
+    first = home(world).copies[0].node_id
+    await world.machine(first).lose_power()
+    await asyncio.sleep(50)
+    assert [copy.node_id for copy in home(world).copies] == [first]
+    await asyncio.sleep(25)
+    [copy] = home(world).copies
+    assert copy.node_id != first
+    assert not home(world).copy_trouble
+
+
+@story("copies=2,every=5s")
+async def test_a_home_with_a_new_disk_waits_for_a_promotion(world, service_id):
+    [machine] = machines(world, service_id)
+    assert "is not lost" in str(await promote(world))
+    await machine.lose_disk()
+    machine.boot()
+    await asyncio.sleep(30)
+    assert "that node has lost it; `flota volume promote data`" in errors(world, service_id)
+    holder = home(world).copies[0].node_id
+    assert writers_of_copies({"data.copy", "other.copy"}, holder, world.store) == {"data.copy": ["db"]}
+    assert not writers_of_copies({"data.copy"}, machine.id, world.store)
+    answer = await promote(world)
+    await asyncio.sleep(15)
+    assert [one.id for one in machines(world, service_id)] == [answer.copy.node_id]
+
+
+@story("copies=2,every=5s,on-loss=copy")
+async def test_a_short_cut_costs_nothing_and_a_lost_quorum_no_write(world, service_id):
+    [program] = world.programs(service_id)
+    program.machine.cut()
+    await asyncio.sleep(14)
+    program.machine.set()
+    await asyncio.sleep(10)
+    assert world.programs(service_id) == [program]
+    world.stop_leader()
+    await asyncio.sleep(60)
+    assert not world.programs(service_id)
+    world.start_leader()
+    await asyncio.sleep(10)
+    assert machines(world, service_id) == [program.machine]
+    assert "could not renew its lease" in errors(world, service_id)
+    assert home(world).epoch == 1
+
+
+@story("copies=2,every=5s,on-loss=copy")
+async def test_the_managers_do_not_promote_beside_a_writer_without_a_lease(world, service_id):
+    await deploy(world, "other", ["source=data"])
+    world.promises.started = world.promises.programs.append
+    await asyncio.sleep(3)
+    [machine] = machines(world, service_id)
+    machine.cut()
+    await asyncio.sleep(10)
+    assert "still has its lease" in str(await promote(world))
+    await asyncio.sleep(30)
+    assert "has no lease, and may still write" in home(world).copy_trouble
+    assert (await promote(world)).writer_may_run
+    await asyncio.sleep(10)
+    assert machines(world, service_id) not in ([], [machine])
+
+
+@pytest.mark.soak
+@story("copies=2,every=30s,on-loss=copy", nodes=2)
+async def test_the_managers_do_not_promote_a_very_old_copy(world, service_id):
+    holder, [machine] = world.machine(home(world).copies[0].node_id), machines(world, service_id)
+    await holder.lose_power()
+    await asyncio.sleep(620)
+    await machine.lose_power()
+    holder.boot()
+    await asyncio.sleep(40)
+    assert "more than 600 s old" in home(world).copy_trouble
+    assert not world.programs(service_id)
+
+
+@story("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
+async def test_a_node_of_an_earlier_release_gets_no_task_with_a_lease(world, service_id):
+    [machine] = machines(world, service_id)
+    [other] = (one for one in world.machines if one is not machine)
+    await world.change_node(other.id, lambda node: node.description.ClearField("copies_volumes"))
+    machine.cut()
+    await asyncio.sleep(30)
+    assert "too old for copies and leases" in errors(world, service_id)
+    await world.change_node(other.id, lambda node: setattr(node.description, "copies_volumes", True))
+    await asyncio.sleep(5)
+    assert machines(world, service_id) == [other]
+
+
+@story("copies=2,every=5s,on-loss=copy")
+async def test_a_task_that_was_assigned_before_the_disk_was_lost_does_not_start_empty(world, service_id):
+    [machine] = machines(world, service_id)
+    machine.pull = (5.0, 5.0)
+    await world.update(service_id, lambda spec: spec.task.container.env.append("A=1"))
+    await asyncio.sleep(4)
+    await machine.lose_disk()
+    machine.boot()
+    await asyncio.sleep(45)
+    assert "this node has lost volume data" in errors(world, service_id)
+    assert machines(world, service_id) not in ([], [machine])

@@ -1,0 +1,147 @@
+"""Storms over volumes that are moved, copied and promoted: partitions, stalls, crashes, a lost disk, new leaders and
+commits whose outcome is unknown. The promises of promises.py hold throughout, and afterwards everything runs again and
+has its copies. Each seeded bug of bugs.py breaks one of them.
+
+`make soak SEEDS=2000` runs more seeds.
+"""
+
+import asyncio
+
+import pytest
+
+from flota.manager.controllers.copies.plan import common_copies
+from flota.manager.controllers.moves import writes
+from flota.manager.controllers.moves.groups import group_of
+from flota.specs.syntax.mounts import parse_mount
+from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
+from tests.simulation.orchestration import test_weather
+from tests.simulation.orchestration.rules import BrokenRule
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.orchestration.test_homes import set_swarm
+from tests.simulation.virtual_time import run
+from tests.simulation.volumes.bugs import BUGS
+from tests.simulation.volumes.world import World
+
+SERVICES = {
+    "auto": [f"source={name},copies=2,every=8s,on-loss=copy,lease=8s" for name in ("data", "wal")],
+    "manual": ["source=files,copies=3,every=8s,lease=8s"],
+    "shared": ["source=share,volume-opt=type=nfs,volume-opt=device=:/export,lease=8s"],
+}
+
+
+async def deploy(world, name, mounts):
+    spec = world.spec(name)
+    spec.ClearField("endpoint")
+    spec.task.restart.delay.seconds = 1
+    spec.task.container.mounts.extend(parse_mount(f"target=/{number},{text}") for number, text in enumerate(mounts))
+    return await world.create(spec)
+
+
+class Storm(test_weather.Storm):
+    has_lost_a_disk = False
+
+    def act(self):
+        """Faults mostly hit a machine with a writer."""
+        faults = [self.cut, self.cut, self.one_way, self.stall, self.stall_then_cut, self.crash, self.power, self.disk]
+        others = [self.new_leader, self.new_leader, self.update, self.drain, self.move, self.move, self.give_up]
+        action = self.rng.choice(faults + others)
+        writers = [program.machine for program in self.world.promises.programs if program.ended is None]
+        machine = self.rng.choice(self.world.machines + 2 * writers)
+        needs = {machine} if action in (*faults, self.give_up) else {action}
+        if not needs & self._busy:
+            self._busy |= needs
+            self._under_way.append(self.world.spawn(action(machine)))
+            self._under_way[-1].add_done_callback(lambda _: self._busy.difference_update(needs))
+
+    async def stall_then_cut(self, machine):
+        machine.set(stalled=True)
+        await asyncio.sleep(self.rng.uniform(3, 8))
+        await self._cut_for(machine, 20)
+
+    async def give_up(self, machine):
+        """An operator takes a node for dead that is only cut off."""
+        machine.cut()
+        await asyncio.sleep(4.5)
+        await self.drain(machine)
+        machine.set()
+
+    async def disk(self, machine):
+        homes = self.world.store.volume_homes.by("node", machine.id)
+        if homes and all(common_copies([home]) for home in homes) and not self.has_lost_a_disk:
+            self.has_lost_a_disk = True
+            await machine.lose_disk()
+            await asyncio.sleep(self.rng.choice([1, 20]))
+            machine.boot()
+
+    async def move(self, machine):
+        world, name = self.world, self.rng.choice(["data", "files"])
+
+        async def begin():
+            for home in world.store.volume_homes.by("name", name):
+                group = group_of(home, world.store)
+                move = await world.moves.plan(group, world.store.nodes.get(machine.id))
+                await world.store.update(lambda tx, g=group, m=move: writes.begin(tx, g, m, world.clock.now()))
+
+        await world.on_the_leader(begin())
+
+    async def operate(self):
+        """An operator who promotes whenever flota lets them."""
+        while True:
+            await asyncio.sleep(self.rng.uniform(1, 8))
+            await self.world.on_the_leader(self.world.service.PromoteVolume(PromoteVolumeRequest(name="files"), None))
+
+
+def is_well(world, service_ids):
+    homes = list(world.store.volume_homes)
+    is_copied = len(homes) == 3 and all(home.copies and not home.copy_trouble for home in homes)
+    runs = all(world.up(id) and len(world.programs(id)) == 1 for id in service_ids)
+    return runs and is_copied and not any(home.former_homes for home in homes)
+
+
+async def storm(seed, seconds=120):
+    async with World(seed).alive(4) as world:
+        await set_swarm(world)
+        world.ledger.latency, world.ledger.fails = (0.001, 0.1), 0.03
+        weather = Storm(world)
+        weather.services = [await deploy(world, name, mounts) for name, mounts in SERVICES.items()]
+        await world.until(lambda: is_well(world, weather.services))
+        world.spawn(weather.operate())
+        end = world.clock.now() + seconds
+        while world.clock.now() < end:
+            weather.act()
+            await asyncio.sleep(weather.rng.expovariate(1 / 6))
+        await weather.end()
+        await asyncio.sleep(12)
+        try:
+            await world.until(lambda: is_well(world, weather.services), 200)
+        except AssertionError as error:
+            raise AssertionError(f"{error}\n{list(world.store.volume_homes)}") from None
+        await asyncio.sleep(0.5)
+        if not weather.has_lost_a_disk:
+            world.promises.check_nothing_is_destroyed()
+        return world.promises
+
+
+@pytest.mark.parametrize("seed", seeds(2))
+def test_storm(seed):
+    run(storm(seed))
+
+
+def broken_promise(seed):
+    """Only a promise counts, not a defect that the bug causes elsewhere."""
+    found = ""
+    try:
+        run(storm(seed))
+    except* BrokenRule as errors:
+        found = str(errors.exceptions[0]).splitlines()[0]
+    except* AssertionError:
+        pass
+    return found
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_storm_finds_the_bug(bug, monkeypatch):
+    first, promise, replacements = BUGS[bug]
+    for where, name, other in replacements:
+        monkeypatch.setattr(where, name, other)
+    assert any(promise in broken_promise(seed) for seed in range(first, first + 80)), f"no seed showed {bug}"

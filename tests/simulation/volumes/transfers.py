@@ -1,0 +1,138 @@
+"""In place of the helper processes and their sockets: the real engine's passes, on the virtual loop.
+
+A pass takes time, and breaks off in the middle when either machine is gone or the link between them is cut.
+"""
+
+import asyncio
+from contextlib import asynccontextmanager, closing, contextmanager
+
+from flota.rpc.errors import Unavailable
+from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
+from flota.worker.copies.mirror import Mirror
+from flota.worker.copies.shadows import NoState
+from flota.worker.transfer import frames, helper, journal
+from flota.worker.transfer.differ import Differ, scan
+from flota.worker.transfer.frames import Change
+from flota.worker.transfer.receiver import Passes
+
+
+@contextmanager
+def _as_in_a_helper():
+    try:
+        yield
+    except helper.FAILURES as error:
+        raise Unavailable(helper.words(error)) from None
+
+
+class Receiver:
+    def __init__(self, machine, directory, request):
+        self.machine, self.directory, self.helper = machine, directory, self
+        self.passes = Passes(directory, request.epoch, request.whole, request.held)
+        self.peer = TransferPeer(node_id=machine.id, token=str(machine.world.rng.getrandbits(60)))
+        self.ended = asyncio.Event()
+
+    def kill(self):
+        self.ended.set()
+
+    async def messages(self):
+        yield ReceiveVolumeMessage(peer=self.peer)
+        await self.ended.wait()
+        raise Unavailable("the transfer has ended")
+
+
+class Sender:
+    def __init__(self, machine, source, receiver):
+        self._machine, self._source, self._receiver = machine, source, receiver
+        self._differ = None
+
+    def _is_connected(self):
+        ends = (self._machine, self._receiver.machine)
+        return not self._receiver.ended.is_set() and all(one.sends and one.receives for one in ends)
+
+    async def send_pass(self, epoch, serial, *, settle):
+        receiver, rng = self._receiver, self._machine.world.rng
+        if receiver is None or not self._is_connected():
+            raise Unavailable("no connection")
+        with _as_in_a_helper():
+            self._differ = self._differ or Differ(
+                self._source, scan(receiver.directory / "_data", receiver.passes.applier.index.seed)
+            )
+            changes = list(self._differ.changes(False))
+        changes.append(Change(frames.END, "", serial, self._differ.index.digest.to_bytes(16)))
+        await asyncio.sleep(rng.choice([0.05, 0.2, 1.0, 2.5]))
+        if receiver.ended.is_set():
+            raise Unavailable("the other node closed the connection")
+        arrived = changes if self._is_connected() else changes[: rng.randrange(len(changes) + 1)]
+        try:
+            with _as_in_a_helper():
+                receiver.passes.store(Change(frames.BEGIN, "", epoch), _until_the_end(arrived))
+            if not self._is_connected():
+                raise Unavailable("no confirmation")
+        except Unavailable:
+            receiver.kill()
+            raise
+        yield PassProgress(done=True)
+
+
+def _until_the_end(changes):
+    yield from changes
+    if not changes or changes[-1].kind != frames.END:
+        raise EOFError
+
+
+class Sessions:
+    """worker/transfer/sessions.py. An identity is a machine."""
+
+    def __init__(self):
+        self._receivers = {}
+
+    @asynccontextmanager
+    async def receiving(self, machine, host, directory, request):
+        receiver = Receiver(machine, directory, request)
+        self._receivers[receiver.peer.token] = receiver
+        try:
+            with closing(receiver.passes.applier):
+                yield receiver
+        finally:
+            receiver.kill()
+            del self._receivers[receiver.peer.token]
+
+    @asynccontextmanager
+    async def sending(self, machine, source, peer, bytes_per_second=0):
+        yield Sender(machine, source, self._receivers.get(peer.token))
+
+    async def replay(self, directory):
+        journal.replay(directory)
+
+
+class Shadow:
+    def __init__(self, volumes, names, place):
+        self.paths = [place / name for name in names]
+        self.mirrors = [Mirror(volumes.mountpoint(name), place / name) for name in names]
+
+
+class Shadows:
+    """worker/copies/shadows.py. Nothing else runs during a pass, which is as good as a freeze."""
+
+    def __init__(self, machine):
+        self._machine = machine
+
+    @asynccontextmanager
+    async def kept(self, names):
+        machine = self._machine
+        shadow = Shadow(machine.volumes, names, machine.disk / f"shadow-{machine.world.rng.getrandbits(60)}")
+        try:
+            yield shadow
+        finally:
+            for mirror in shadow.mirrors:
+                mirror.close()
+
+    async def renew(self, shadow, budget):
+        rng = self._machine.world.rng
+        await asyncio.sleep(rng.uniform(0.05, 1.0))
+        if rng.random() < 0.05:
+            raise NoState("the pause was too short")
+        with _as_in_a_helper():
+            for mirror in shadow.mirrors:
+                mirror.run(settle=False)
+                mirror.finish()

@@ -1,0 +1,280 @@
+"""The world of orchestration/weather.py with disks: machines keep real volumes in a temporary directory.
+
+The leader's leases, copies and moves are the real ones, and so are the workers' leases, volumes and calls. Pretended
+are the network, the helper processes (transfers.py), and the keepers, which may kill a little late.
+"""
+
+import asyncio
+import math
+import os
+import shutil
+import tempfile
+from contextlib import ExitStack, aclosing, asynccontextmanager
+from contextvars import copy_context
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+from google.protobuf import message_factory
+
+from flota.base.background import cancel
+from flota.base.pipe import Pipe
+from flota.manager.controllers.copies import nodes as copy_nodes
+from flota.manager.controllers.copies.loop import Copies
+from flota.manager.controllers.copies.service import VolumeCopies
+from flota.manager.controllers.leases import WriterLeases
+from flota.manager.controllers.moves import nodes as move_nodes
+from flota.manager.controllers.moves.loop import Moves
+from flota.manager.nodecalls import NodeCalls
+from flota.manager.store import StoreError
+from flota.rpc.errors import FlotaError, Unavailable
+from flota.v1 import volume_rounds_pb2, volume_transfers_pb2
+from flota.v1.types_pb2 import Volume
+from flota.worker import volume_copies
+from flota.worker.copies import calls as round_calls
+from flota.worker.leases import Leases
+from flota.worker.runtime.container import ContainerError
+from flota.worker.transfer import calls as transfer_calls
+from flota.worker.transfer import system
+from flota.worker.volumes import Volumes
+from tests.simulation.orchestration import machines
+from tests.simulation.orchestration.ledger import BY_LEADER
+from tests.simulation.orchestration.weather import Weather
+from tests.simulation.volumes.promises import Promises
+from tests.simulation.volumes.transfers import Sessions, Shadows
+
+# Seconds by which a keeper on a busy machine is late at most.
+_LATE = 1.8
+# Seconds until a call over a dead link fails.
+_BROKEN_AFTER = 5.0
+_SERVICES = {**volume_rounds_pb2.DESCRIPTOR.services_by_name, **volume_transfers_pb2.DESCRIPTOR.services_by_name}
+
+
+class Kernel(machines.Kernel):
+    """Also the keepers, which outlive the worker."""
+
+    def __init__(self, machine):
+        super().__init__(machine)
+        self._leases = {}
+
+    def parts(self):
+        return replace(super().parts(), leases=self._machine.leases)
+
+    async def create(self, container):
+        self._machine.volumes.check_existing(container.task.existing_volumes)
+        await super().create(container)
+        for mount in container.task.spec.container.mounts:
+            if not mount.volume_driver.options:
+                await self._machine.volumes.hold(container.id, mount)
+
+    async def launch(self, container_id):
+        if self.exits[container_id].done():
+            raise ContainerError("it was killed before its start")
+        return await super().launch(container_id)
+
+    async def remove(self, container_id, **keep):
+        await super().remove(container_id, **keep)
+        await self._machine.volumes.release(container_id)
+
+    def now(self):
+        return asyncio.get_running_loop().time()
+
+    async def lease(self, container_id, until):
+        if container_id in self._leases:
+            self._leases[container_id][1].cancel()
+        at = until + self._world.rng.uniform(0, _LATE)
+        self._leases[container_id] = until, asyncio.get_running_loop().call_at(at, self.end, container_id, 137)
+
+    def leased_until(self, container_id):
+        return self._leases.get(container_id, (math.inf,))[0]
+
+
+class Machine(machines.Machine):
+    kernel_kind = Kernel
+
+    def __init__(self, world, node_id):
+        super().__init__(world, node_id)
+        self.disk = world.folder / node_id
+        self.disk.mkdir()
+        self.servicers = {}
+        self.volumes = Volumes(self.disk / "volumes")
+        self._news = asyncio.Event()
+        self._calls = set()
+
+    @property
+    def is_reachable(self):
+        return self.sends and self.receives and not self.stalled and bool(self.servicers)
+
+    async def lose_disk(self):
+        """With its power. It says so with its first words."""
+        await self.lose_power()
+        shutil.rmtree(self.volumes.directory, ignore_errors=True)
+        await self._describe()
+
+    async def _run(self):
+        self.leases, self.volumes = Leases(lambda: self.kernel), Volumes(self.disk / "volumes")
+        self.volumes.changed = self._news.set
+        copies = volume_copies.Copies(self.volumes)
+        self.servicers = {
+            "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
+            "VolumeRounds": round_calls.RoundCalls(copies, Shadows(self), lambda: self),
+        }
+        parts = [self.world.spawn(self.leases.run(self._ask)), self.world.spawn(self._keep_described())]
+        try:
+            await super()._run()
+        finally:
+            self.servicers = {}
+            await cancel(*parts, *self._calls)
+
+    async def _keep_described(self):
+        while True:
+            self._news.clear()
+            await asyncio.sleep(self.world.rng.uniform(0.05, 1.0))
+            await self._send()
+            await self._describe()
+            await self._news.wait()
+
+    async def _describe(self):
+        def change(node):
+            del node.description.volumes[:]
+            node.description.volumes.extend(Volume(name=one.name) for one in self.volumes.all())
+
+        await self.world.change_node(self.id, change)
+
+    async def _ask(self, task_ids, limit):
+        try:
+            async with asyncio.timeout(limit):
+                await self._send()
+                if self.world.term is None:
+                    raise Unavailable("no leader")
+                granted = await self.world.leases.renew(self.id, task_ids)
+                await asyncio.sleep(self.world.rng.uniform(0.01, 0.5))
+                await self.until(lambda: self.receives)
+        except (TimeoutError, StoreError):
+            raise Unavailable("no answer") from None
+        # The answer waits in the socket of a worker that is stalled.
+        await self.until(lambda: not self.stalled)
+        return granted
+
+    def serve(self, path, requests):
+        """Begin to answer a call; returns its task and the pipe of its answers."""
+        answers = Pipe()
+        task = self.world.spawn(self._serve(path, requests, answers))
+        self._calls.add(task)
+        task.add_done_callback(self._calls.discard)
+        task.add_done_callback(lambda _: answers.end(Unavailable("the connection broke")))
+        return task, answers
+
+    async def _serve(self, path, requests, answers):
+        service, name = path.removeprefix("/flota.v1.").split("/")
+        method, handler = _SERVICES[service].methods_by_name[name], getattr(self.servicers[service], name)
+        asked = self._received(requests, message_factory.GetMessageClass(method.input_type))
+        try:
+            answer = handler(asked if method.client_streaming else await anext(asked), None)
+            async with aclosing(answer if method.server_streaming else _only(answer)) as messages:
+                async for message in messages:
+                    await asyncio.sleep(self.world.rng.uniform(0.001, 0.2))
+                    await self._send()
+                    await answers.put(message.SerializeToString())
+            answers.end()
+        except FlotaError as error:
+            answers.end(error)
+
+    async def _received(self, requests, kind):
+        async for request in requests:
+            await self._receive()
+            yield kind.FromString(request)
+
+
+async def _only(answer):
+    yield await answer
+
+
+class Calls(NodeCalls):
+    """A node may go on with a call for a while after the leader has given it up."""
+
+    def __init__(self, world):
+        super().__init__(world.store)
+        self._world = world
+
+    async def call(self, node_id, method, requests):
+        machine, loop = self._world.machine(node_id), asyncio.get_running_loop()
+        if not machine.is_reachable:
+            await asyncio.sleep(self._world.rng.uniform(0, _BROKEN_AFTER))
+            raise Unavailable("the node cannot be reached")
+        serving, answers = machine.serve(method, requests)
+        watching = self._world.spawn(self._break_when_silent(machine, answers))
+        try:
+            async for answer in answers:
+                yield answer
+        finally:
+            watching.cancel()
+            answers.close()
+            loop.call_later(0.01 if machine.is_reachable else 2 * _BROKEN_AFTER, serving.cancel)
+
+    async def _break_when_silent(self, machine, answers):
+        await machine.until(lambda: not machine.is_reachable)
+        await asyncio.sleep(_BROKEN_AFTER)
+        answers.end(Unavailable("the connection broke"))
+
+
+async def _at_once(function, *arguments):
+    return function(*arguments)
+
+
+async def _no_credentials(image):
+    return ""
+
+
+class World(Weather):
+    machine_kind, promises_kind = Machine, Promises
+
+    def __post_init__(self):
+        super().__post_init__()
+        self._terms = 0
+        self.leases = WriterLeases(self.store, self.clock, lambda: self._terms if self.term is not None else None)
+
+    @asynccontextmanager
+    async def alive(self, nodes=3):
+        sessions = Sessions()
+        with ExitStack() as stack:
+            self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flota-volumes-")))
+            for where, name, other in (
+                *((module, "sessions", sessions) for module in (volume_copies, round_calls, transfer_calls)),
+                (asyncio, "to_thread", _at_once),
+                (os, "fsync", lambda descriptor: None),
+                (system, "sync_file_system", lambda descriptor: None),
+                (system, "room", lambda place: (1 << 40, 1 << 40)),
+            ):
+                stack.enter_context(patch.object(where, name, other))
+            stack.callback(self.promises.close)
+            async with super().alive(nodes):
+                yield self
+
+    def machine(self, node_id):
+        return next(machine for machine in self.machines if machine.id == node_id)
+
+    def start_leader(self):
+        super().start_leader()
+        self._terms += 1
+        calls = Calls(self)
+        copies = Copies(self.store, self.clock, copy_nodes.CalledNodes(calls))
+        self.moves = Moves(self.store, self.clock, move_nodes.CalledTransferNodes(calls, _no_credentials), self.rng)
+        self.service = VolumeCopies(self.store, self.clock, copies)
+        context = copy_context()
+        context.run(BY_LEADER.set, True)
+        self._loops += [
+            self._group.create_task(one.run(), context=context) for one in (self.leases, copies, self.moves)
+        ]
+
+    async def on_the_leader(self, work):
+        """A user's call, which ends with the leadership. Gives its answer or its error."""
+        if self.term is None:
+            work.close()
+            return Unavailable("no leader")
+        task = asyncio.create_task(work)
+        self._loops.append(task)
+        [outcome] = await asyncio.gather(task, return_exceptions=True)
+        if isinstance(outcome, Exception) and not isinstance(outcome, FlotaError | StoreError):
+            raise outcome
+        return outcome
