@@ -14,7 +14,7 @@ import os
 import re
 import secrets
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
@@ -122,6 +122,12 @@ class Volumes:
             volume = await self._get_or_create(name, driver, mount.volume_labels)
             self._add_user(name, user)
             return volume
+
+    def check_existing(self, names: Iterable[str]) -> None:
+        """Raises BadContainer unless these volumes are here."""
+        for name in names:
+            if self.get(name) is None:
+                raise BadContainer(f"this node has lost volume {name}, and no empty one is made in its place")
 
     async def release(self, user: str) -> None:
         """`user` uses its volumes no longer; those without users are unmounted. Raises OSError."""

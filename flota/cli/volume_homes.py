@@ -23,11 +23,15 @@ class Homes:
             self._by_name.setdefault(home.name, []).append(home)
 
     def _of(self, name: str, node: str) -> VolumeHome | None:
-        homes = self._by_name.get(name, [])
+        homes = self._by_name.get(name) or self._by_name.get(name.removesuffix(".copy"), [])
         return next((home for home in homes if home.hostname == node), homes[0] if homes else None)
 
+    def has_copies(self, name: str) -> bool:
+        """Whether a volume exists as a copy, at least."""
+        return any(home.copies for home in self._by_name.get(name, ()))
+
     def columns(self, name: str, node: str) -> dict[str, str]:
-        """Home and Copies of the volume with that name on that node."""
+        """Home and Copies of the volume with that name on that node; those of its volume for a copy."""
         if (home := self._of(name, node)) is None:
             return {"Home": "", "Copies": ""}
         copies = ", ".join(f"{copy.hostname} {age_of(copy, self._now)}" for copy in home.copies)

@@ -29,6 +29,6 @@ def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]]:
         return "promote", named | {"node.old": old.hostname, "age": f"{max(age, 0):.0f}s"}
     if gone := [former for former in old.former_homes if former not in home.former_homes]:
         return "set-aside", named | {"node": gone[0].hostname, "epoch": str(gone[0].epoch)}
-    if home.copy_trouble != old.copy_trouble:
+    if bool(home.copy_trouble) != bool(old.copy_trouble):
         return "behind" if home.copy_trouble else "current", named | {"reason": home.copy_trouble}
     return "", {}

@@ -12,7 +12,7 @@ from flota.manager.dispatcher.needed_images import NeededImages
 from flota.manager.dispatcher.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
-from flota.manager.dispatcher.volume_users import services_naming
+from flota.manager.dispatcher.volume_users import services_naming, writers_of_copies
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
@@ -238,6 +238,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         node, services = self._store.nodes.get(current_caller().node_id), list(self._store.services)
         # Stored messages never change, so a thread may read them.
         found = await asyncio.to_thread(services_naming, frozenset(request.names), services, node)
+        found |= writers_of_copies(request.names, current_caller().node_id, self._store)
         return GetVolumeUsersResponse(
             users={name: GetVolumeUsersResponse.Users(services=users) for name, users in found.items()}
         )

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Iterable, Iterator
 
+from flota.manager.store import ReadTables
 from flota.specs.task_templates import expand
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import Mount, UpdateStatus
@@ -18,6 +19,17 @@ def services_naming(names: Collection[str], services: Iterable[Service], node: N
     for service in services:
         for name in set(_named_by(service, names, node)):
             found.setdefault(name, []).append(service.spec.annotations.name)
+    return found
+
+
+def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) -> dict[str, list[str]]:
+    """Likewise for the node's copies that could be promoted: with the home lost, they are all that is left."""
+    found = {}
+    for name in (name for name in names if name.endswith(".copy")):
+        for home in tables.volume_homes.by("name", name.removesuffix(".copy")):
+            writers = [writer for writer in home.writers if tables.services.by_name(writer) is not None]
+            if writers and any(copy.node_id == node_id for copy in home.copies):
+                found[name] = writers
     return found
 
 

@@ -14,6 +14,7 @@ from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.constraints import node_fits
 from flota.specs.task_templates import expand
+from flota.specs.volume_copies import is_copied
 from flota.specs.volume_writers import is_only_writer, lasting_volumes, on_loss, written_alone
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
@@ -271,6 +272,17 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
             # Only a writer moves a home.
             tx.require(home)
     return True
+
+
+def existing_volumes(task: Task, node: Node, tables: ReadTables) -> list[str]:
+    """For Task.existing_volumes: a node may lose its disk between the assignment and the start."""
+    return [
+        name
+        for service, name, mount, _ in _followed(task, tables)
+        if (home := _home_for(name, service, tables)) is not None
+        and (is_copied(mount) or _is_insured(home, tables))
+        and (_reports(node, name) or (home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED))
+    ]
 
 
 def _binds_elsewhere(home: VolumeHome, service: Service, node: Node, tables: ReadTables) -> bool:

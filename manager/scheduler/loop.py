@@ -336,6 +336,7 @@ class Scheduler(WatchLoop):
                 tx.require(node)
                 assigned = Task()
                 assigned.CopyFrom(stored)
+                assigned.existing_volumes[:] = homes.existing_volumes(stored, node, tx)
                 _assign(assigned, placed, now)
                 tx.update(assigned)
             return dropped

@@ -234,6 +234,7 @@ class Runtime:
         """
         if not _ID.fullmatch(container.id):
             raise BadContainer(f"invalid container id {container.id!r}: letters, digits, _ . and -")
+        self.volumes.check_existing(container.task.existing_volumes)
         async with self._locked(container.id):
             if container.id in self._containers or (not container.again and self._paths(container.id).state.exists()):
                 raise ContainerError(f"container {container.id} exists already")

@@ -127,7 +127,13 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
     node_id = (await lookup.node(session, node)).id if node else ""
 
     async def find(session: Session, name: str) -> Placed:
-        return await _find(session, name, node_id)
+        try:
+            return await _find(session, name, node_id)
+        except Missing:
+            # Its home has lost it, or was removed.
+            if node_id or not homes.has_copies(name):
+                raise
+            return await _find(session, f"{name}.copy", "")
 
     homes = await volume_homes.homes(session, *names, limit=_LOCAL_PATIENCE)
     await inspect_each(session, names, find, lambda one: _shape(one) | homes.shape(one.volume.name, one.node), form)

@@ -14,6 +14,7 @@ from flota.v1.types_pb2 import Mount
 from flota.worker.copies.mirror import Mirror
 from flota.worker.copies.shadows import NoState, Shadows
 from flota.worker.runtime import keeper_program
+from flota.worker.runtime.container import BadContainer
 from flota.worker.transfer import differ
 from tests.cluster.runtime.world import eventually
 from tests.unit.transfer.trees import account
@@ -120,3 +121,11 @@ def test_on_xfs_a_shadow_shares_the_volumes_blocks(tmp_path, monkeypatch):
             assert account(shadow) == account(volume)
     finally:
         subprocess.run(["umount", disk], check=True)
+
+
+async def test_a_lost_volume_is_not_made_anew(world, runtime):
+    container = world.container("true", mounts=[Mount(type=Mount.TYPE_VOLUME, source="data", target="/data")])
+    container.task.existing_volumes.append("data")
+    with pytest.raises(BadContainer, match="has lost volume data"):
+        await runtime.create(container)
+    assert runtime.volumes.all() == []
