@@ -98,6 +98,7 @@ class VolumeStorm(Storm):
                 self.wait_until_safe()
                 if len(self.record.promotions) > self._examined:
                     self._examine()
+            self.record.moves = self.home().epoch - 1 - len(self.record.promotions)
             self.record.acknowledged = self._acknowledged()
             self._examine()
             self._remove_all()
@@ -158,12 +159,6 @@ def move(storm):
     target = storm.random.choice(others)
     with storm.event(f"the volume is moved from {storm.next_node} to {target}"):
         storm.flota("volume", "move", "--quiet", "db", target)
-    storm.record.moves += storm.home().hostname == target
-
-
-def drain(storm):
-    faults.drain(storm)
-    storm.record.moves += storm.home().hostname != storm.next_node
 
 
 def _lose(storm, what, outage, back, on_loss="copy"):
@@ -218,7 +213,7 @@ def long_stall(storm):
     _lose(storm, "stalls for longer than its lease", lambda node: faults.suspended(storm, node), back=True)
 
 
-FAULTS = (move, move, drain, lost_disk, promote_by_hand, long_cut, long_stall, faults.cut, faults.cut_leader)
+FAULTS = (move, move, faults.drain, lost_disk, promote_by_hand, long_cut, long_stall, faults.cut, faults.cut_leader)
 
 
 # Checks.
