@@ -44,6 +44,8 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
         Group(node_id, update=[_orphan(task, why, now)])
         for task in tables.tasks.by("node", node_id)
         if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
+        # It may run until its lease has run out, and is ended then (controllers/leases).
+        and not task.holds_lease
         and not (is_away(node) and _is_unreplaced(task, tables))
     ]
 

@@ -50,7 +50,11 @@ def may_go(task: Task, node: Node | None) -> bool:
     """Whether no report of this task can come any more."""
     if task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task):
         return False
-    return is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED or node is None
+    return (
+        is_terminal(task)
+        or task.status.state < TaskState.TASK_STATE_ASSIGNED
+        or (node is None and not task.holds_lease)
+    )
 
 
 def surplus(slot: Sequence[Task], limit: int, tables: ReadTables) -> list[Task]:

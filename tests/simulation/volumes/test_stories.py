@@ -173,3 +173,14 @@ async def test_a_task_that_was_assigned_before_the_disk_was_lost_does_not_start_
     await asyncio.sleep(45)
     assert "this node has lost volume data" in errors(world, service_id)
     assert machines(world, service_id) not in ([], [machine])
+
+
+@story("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
+async def test_the_removal_of_a_node_that_is_only_cut_off_does_not_shorten_its_lease(world, service_id):
+    [machine] = machines(world, service_id)
+    machine.cut()
+    await asyncio.sleep(5)
+    await world.store.update(lambda tx: tx.remove(tx.nodes.get(machine.id)))
+    await asyncio.sleep(25)
+    first, second = world.runs(service_id)
+    assert first.ended < second.started
