@@ -981,6 +981,7 @@ class Task(_message.Message):
     SET_ASIDE_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
     HOLDS_LEASE_FIELD_NUMBER: _builtins.int
+    EXISTING_VOLUMES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
@@ -1069,6 +1070,10 @@ class Task(_message.Message):
     def resumed_at(self) -> _timestamp_pb2.Timestamp:
         """When it was wanted again after that, or ended as the last of its slot: it is the slot's newest task from then on."""
 
+    @_builtins.property
+    def existing_volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Volumes with copies that its node had at the assignment. If one is gone, the node must not create an empty one."""
+
     def __init__(
         self,
         *,
@@ -1106,10 +1111,11 @@ class Task(_message.Message):
         set_aside: Global___SetAside | None = ...,
         resumed_at: _timestamp_pb2.Timestamp | None = ...,
         holds_lease: _builtins.bool = ...,
+        existing_volumes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "former_node_id", b"former_node_id", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "former_node_id", b"former_node_id", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
