@@ -31,7 +31,7 @@ def backup() -> None:
     "create",
     examples=[
         "flota volume backup create --to offsite shop_db",
-        "flota volume backup create --before 'pg_dumpall -U postgres -f $PGDATA/dump.sql' shop_db",
+        "flota volume backup create --before 'PGUSER=postgres pg_dumpall >$PGDATA/dump.sql' shop_db",
     ],
 )
 @click.option("--to", "target", default="", metavar="TARGET", help=backups.TARGET_HELP)
