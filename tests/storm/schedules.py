@@ -18,7 +18,7 @@ PERIOD = 10
 _PORT = 8099
 _HOOK = """#!/bin/sh
 read -r time _ </proc/uptime
-echo "$time $(head -c "$CONTENT_LENGTH")" >>/storm/messages
+printf '%s %s\\n' "$time" "$(head -c "$CONTENT_LENGTH")" >>/storm/messages
 printf 'Content-Type: text/plain\\r\\n\\r\\n'
 """
 
