@@ -21,7 +21,7 @@ def read_environment(
 ) -> list[str]:
     """KEY=VALUE of each variable in the files, then in `texts`, the values of `flag`.
 
-    KEY alone takes its value from `mine`, and is omitted when it has none there.
+    KEY alone takes its value from `mine`. Without one there, it is omitted in a file, and elsewhere unsets the image's.
 
     Raises BadFlag, which names a file's line.
     """
@@ -29,10 +29,10 @@ def read_environment(
     for file in files:
         lines += _of_file(file.read(), file.name, mine)
     for text in texts:
-        try:
-            lines += _variable(text, mine)
-        except BadValue as error:
-            raise BadFlag(error.of(flag)) from None
+        key, equals, _ = text.partition("=")
+        if not key:
+            raise BadFlag(BadValue(text, "KEY=VALUE or KEY is needed").of(flag))
+        lines.append(text if equals or key not in mine else f"{key}={mine[key]}")
     return lines
 
 

@@ -6,6 +6,7 @@ Removals come first, an added entry replaces one with the same key, and the othe
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
 from functools import partial
 from typing import Any
@@ -13,9 +14,11 @@ from typing import Any
 from flota.cli.failures import BadFlag
 from flota.cli.service import values
 from flota.cli.service.scalars import read_flag
+from flota.specs import capabilities
 from flota.specs.settings import LISTS, Setting
 from flota.specs.syntax.backups import parse_backup
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
+from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
@@ -31,6 +34,14 @@ def _read(flags: Flags, name: str, read: Callable[[str], Any]) -> list[Any]:
     # `update` has --env-add where `create` has --env: errors name the flag that the user typed.
     shown = name.removesuffix("_add") if flags.get("creating") else name
     return [read_flag(shown, read, text) for text in flags.get(name) or ()]
+
+
+def _once(items: list[Any], what: str, key: str) -> list[Any]:
+    """Raises BadFlag if two have the same `key`: one would be lost."""
+    for value, count in Counter(getattr(item, key) for item in items).items():
+        if count > 1:
+            raise BadFlag(f"duplicate {what} {value!r}: it can be given once")
+    return items
 
 
 def _change_list(
@@ -63,8 +74,10 @@ def _change_plain(field: Any, setting: Setting, flags: Flags) -> None:
     if isinstance(field, MutableMapping):
         _change_map(field, _read(flags, added, values.strict_key_value), map(_env_key, removed))
     else:
-        read = values.address if setting.value == "ADDRESS" else _itself
-        _change_list(field, _read(flags, added, read), removed, _itself)
+        read = {"ADDRESS": values.address, "DOMAIN": values.search_domain}.get(setting.value, _itself)
+        gone = {*removed, *_read(flags, f"{setting.name}_rm", read)}
+        # In these lists Docker's client lets a removal win.
+        _change_list(field, [each for each in _read(flags, added, read) if each not in gone], gone, _itself)
 
 
 def _itself(text: str) -> str:
@@ -87,7 +100,12 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
         container.ClearField("dns")
     if flags.get("log_opt"):
         _change_map(task.log_driver.options, _read(flags, "log_opt", values.strict_key_value), ())
-    _change_list(container.env, flags.get("env_add") or (), flags.get("env_rm") or (), _env_key)
+    variables = list(flags.get("env_add") or ())
+    if flags.get("creating"):
+        # A variable that is given again stands where it was given last.
+        last = {_env_key(each): each for each in variables}
+        variables = [each for each in variables if each == last[_env_key(each)]]
+    _change_list(container.env, variables, flags.get("env_rm") or (), _env_key)
     _change_hosts(spec, flags)
     _change_list(
         container.ulimits,
@@ -104,7 +122,7 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
     )
     _change_list(
         container.mounts,
-        _read(flags, "mount_add", partial(parse_mount, folder=os.getcwd())),
+        _once(_read(flags, "mount_add", partial(parse_mount, folder=os.getcwd())), "mount target", "target"),
         flags.get("mount_rm") or (),
         lambda mount: mount.target,
         missing="--mount-rm",
@@ -162,17 +180,16 @@ def _change_files(spec: ServiceSpec, flags: Flags) -> None:
 
 def _change_capabilities(spec: ServiceSpec, flags: Flags) -> None:
     container = spec.task.container
-    for name, to, other in (
-        ("cap_add", container.capability_add, container.capability_drop),
-        ("cap_drop", container.capability_drop, container.capability_add),
-    ):
-        for capability in (read_flag(name, values.capability, text) for text in flags.get(name) or ()):
-            if capability == "RESET":
-                del to[:]
-            elif capability in other:
-                other.remove(capability)  # Adding to one list removes the entry from the opposite one.
-            elif capability not in to:
-                to.append(capability)
+    add, drop = (
+        [read_flag(name, values.capability, text) for text in flags.get(name) or ()] for name in ("cap_add", "cap_drop")
+    )
+    if flags.get("creating"):
+        add, drop = capabilities.of_new_service(add, drop)
+    elif add or drop:
+        add, drop = capabilities.updated(container.capability_add, container.capability_drop, add, drop)
+    else:
+        return
+    container.capability_add[:], container.capability_drop[:] = add, drop
 
 
 def _change_placement(spec: ServiceSpec, flags: Flags) -> None:
@@ -192,9 +209,10 @@ def _change_placement(spec: ServiceSpec, flags: Flags) -> None:
     if flags.get("generic_resource_add") or flags.get("generic_resource_rm"):
         _change_list(
             task.resources.reservations.generic,
-            _read(flags, "generic_resource_add", values.generic_resource),
+            _once(_read(flags, "generic_resource_add", values.generic_resource), "generic resource", "kind"),
             flags.get("generic_resource_rm") or (),
             lambda resource: resource.kind,
+            missing="--generic-resource-rm",
         )
     if flags.get("gpus") is not None:
         count = read_flag("gpus", parse_gpus, flags["gpus"])
@@ -209,20 +227,29 @@ def _plain(constraint: str) -> str:
 def _change_hosts(spec: ServiceSpec, flags: Flags) -> None:
     hosts = spec.task.container.hosts
     removed = _read(flags, "host_rm", values.host_to_remove)
-    gone = [
-        line
-        for line in hosts
-        for address, *names in [line.split()]
-        if any(name in names and at in ("", address) for name, at in removed)
-    ]
-    _change_list(hosts, _read(flags, "host_add", values.host), gone, _itself)
+    lines = list(hosts)
+    if removed:
+        lines = [line for line in (_without(line, removed) for line in lines) if line]
+    hosts[:] = dict.fromkeys([*lines, *_read(flags, "host_add", parse_host)])
+
+
+def _without(line: str, removed: Iterable[tuple[str, str]]) -> str:
+    """A line of /etc/hosts without these (name, address or nothing); empty if it has no other name."""
+    address, *names = line.split() or [""]
+    gone = {name for name, at in removed if at in ("", address)}
+    kept = [name for name in names if name not in gone]
+    return line if kept and kept == names else " ".join([address, *kept]) if kept else ""
 
 
 def _change_networks(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]) -> None:
     added = _read(flags, "network_add", values.network)
-    for attachment in added:
-        attachment.target = network_ids.get(attachment.target, attachment.target)
     removed = [network_ids.get(name, name) for name in flags.get("network_rm") or ()]
+    staying = {attachment.target for attachment in spec.task.networks} - set(removed)
+    for attachment in added:
+        name, attachment.target = attachment.target, network_ids.get(attachment.target, attachment.target)
+        # With aliases or options it is a change of those; a name alone would only drop them.
+        if attachment.target in staying and len(attachment.ListFields()) == 1:
+            raise BadFlag(f"--network-add {name!r}: the service is already attached to network {name}")
     _change_list(spec.task.networks, added, removed, lambda attachment: attachment.target, missing="--network-rm")
 
 
@@ -268,7 +295,7 @@ def _change_routes(spec: ServiceSpec, flags: Flags) -> None:
 
 def _ports_to_remove(text: str) -> list[tuple[int, int]]:
     """TARGET[/PROTOCOL] or the form that published it."""
-    if "=" in text or ":" in text:
+    if any(mark in text for mark in "=:-"):
         return [(port.target_port, port.protocol) for port in parse_port(text)]
     number, slash, protocol = text.partition("/")
     return [(port_number(number, text), protocol_of(protocol, text) if slash else PortConfig.PROTOCOL_TCP)]

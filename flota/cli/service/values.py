@@ -8,13 +8,13 @@ import shlex
 from collections.abc import Callable
 from typing import TypeVar
 
-from flota.specs import constraints
+from flota.specs import capabilities, constraints
 from flota.specs.errors import BadValue, SpecError, did_you_mean
-from flota.specs.rules.container import check_capability, check_ulimits
+from flota.specs.rules.container import check_capability, check_ulimits, is_domain
+from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.mounts import octal_mode
 from flota.specs.syntax.pairs import read_pairs
 from flota.specs.words import words
-from flota.v1.host_lines import HOST_GATEWAY
 from flota.v1.types_pb2 import (
     Dependency,
     FileTarget,
@@ -26,6 +26,7 @@ from flota.v1.types_pb2 import (
 
 T = TypeVar("T")
 R = TypeVar("R")
+_LONGEST_DOMAIN = 254
 _FILE_KEYS = ("source", "target", "uid", "gid", "mode")
 _NETWORK_KEYS = ("name", "alias", "driver-opt", "ip", "ip6")
 
@@ -61,15 +62,17 @@ def network(text: str) -> NetworkAttachmentConfig:
             raise BadValue(text, "a network's name is needed")
         return NetworkAttachmentConfig(target=text)
     attachment = NetworkAttachmentConfig()
-    for key, value in read_pairs(text, _NETWORK_KEYS):
+    for key, value in read_pairs(text, _NETWORK_KEYS, trim=True):
         match key:
             case "name":
                 attachment.target = value
             case "alias":
                 attachment.aliases.append(value.lower())
             case "driver-opt":
-                name, _, option = value.partition("=")
-                attachment.driver_options[name] = option
+                name, _, option = value.lower().partition("=")
+                if not name:
+                    raise BadValue(text, "driver-opt=NAME=VALUE is needed")
+                attachment.driver_options[name.strip()] = option.strip()
             case "ip" | "ip6":
                 attachment.addresses.append(value)
             case unknown:
@@ -138,42 +141,34 @@ def ulimit(text: str) -> Ulimit:
     return made
 
 
-def host(text: str) -> str:
-    """HOST:ADDRESS, turned into a line of /etc/hosts; host-gateway stands for the address of each task's node."""
-    name, separator, address = text.partition("=" if "=" in text else ":")
-    if address.startswith("[") and address.endswith("]"):
-        address = address[1:-1]
-    try:
-        if address != HOST_GATEWAY:
-            ipaddress.ip_address(address)
-    except ValueError:
-        raise BadValue(text, "HOST:ADDRESS is needed, such as db:10.0.0.5") from None
-    if not separator or not name:
-        raise BadValue(text, "HOST:ADDRESS is needed, such as db:10.0.0.5")
-    return f"{address} {name}"
-
-
 def host_to_remove(text: str) -> tuple[str, str]:
     """HOST[:ADDRESS]: the name, and optionally the one address to remove."""
     if not any(separator in text for separator in ":="):
         return text, ""
-    address, _, name = host(text).partition(" ")
+    address, _, name = parse_host(text).partition(" ")
     return name, address
 
 
 def capability(text: str) -> str:
     """A capability's name in Docker's form: CAP_NET_ADMIN, ALL or RESET."""
-    name = text.strip().upper()
-    _hold_to(text, check_capability, name)
-    return name if name in ("ALL", "RESET") or name.startswith("CAP_") else f"CAP_{name}"
+    _hold_to(text, check_capability, text.strip())
+    return capabilities.normal(text)
 
 
 def address(text: str) -> str:
     """An IP address."""
     try:
-        return str(ipaddress.ip_address(text))
+        return str(ipaddress.ip_address(text.strip()))
     except ValueError:
         raise BadValue(text, "an IP address is needed") from None
+
+
+def search_domain(text: str) -> str:
+    """A domain name with a letter in it, or a dot for none."""
+    domain = text.strip()
+    if domain != "." and not (is_domain(domain) and re.search("[a-zA-Z]", domain) and len(domain) <= _LONGEST_DOMAIN):
+        raise BadValue(text, "a domain name is needed, such as example.com, or . for none")
+    return domain
 
 
 def constraint(text: str) -> str:

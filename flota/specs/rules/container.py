@@ -150,12 +150,17 @@ def _check_dns(dns: DnsConfig) -> None:
             raise SpecError.of(("nameservers", index), "DNS server", server, "an IP address is needed")
     for index, domain in enumerate(dns.search):
         # A single dot is the root: no search domains.
-        if domain != "." and not all(map(_DOMAIN_LABEL.fullmatch, domain.removesuffix(".").split("."))):
+        if domain != "." and not is_domain(domain):
             raise SpecError.of(("search", index), "DNS search domain", domain, "a domain name is needed")
     for index, option in enumerate(dns.options):
         if not _is_word(option):
             allowed = "an option of resolv.conf(5) is needed, such as ndots:2"
             raise SpecError.of(("options", index), "DNS option", option, allowed)
+
+
+def is_domain(text: str) -> bool:
+    """Whether it consists of DNS labels, perhaps with a dot at its end."""
+    return all(map(_DOMAIN_LABEL.fullmatch, text.removesuffix(".").split(".")))
 
 
 def _is_word(text: str) -> bool:

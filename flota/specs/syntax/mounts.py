@@ -8,7 +8,7 @@ from posixpath import isabs, normpath
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
 from flota.specs.rules.volume_copies import MOST_COPIES
-from flota.specs.syntax.pairs import read_pairs
+from flota.specs.syntax.pairs import read_pairs, split_fields
 from flota.specs.syntax.units import duration_message, parse_duration, parse_size
 from flota.specs.words import read_word, word, words
 from flota.v1.types_pb2 import Mount, OnLoss
@@ -63,14 +63,25 @@ def parse_mount(text: str, folder: str = "") -> Mount:
     """A mount of `--mount`; a bind's source that begins with a dot is taken from `folder`. Raises BadValue."""
     mount = Mount(type=Mount.TYPE_VOLUME)
     prefixes: set[str] = set()
+    text = text.strip()
+    for field in split_fields(text):
+        if (key := field.partition("=")[0]) != key.strip():
+            raise BadValue(text, f"a blank stands before or after the key in {field!r}")
+    said = {}
     for typed, value in read_pairs(text, _KEYS, _ALONE):
         key = _SYNONYMS.get(typed, typed)
+        said[key] = value.lower()
         _set(mount, key, value, text)
         prefixes.add(key.split("-")[0])
     kind = word(Mount.Type, mount.type)
     for other in words(Mount.Type):
         if other != kind and other in prefixes:
             raise BadValue(text, f"{other}-… options do not fit type={kind}")
+    recursive = said.get("bind-recursive")
+    if recursive == "readonly" and not mount.read_only:
+        raise BadValue(text, "bind-recursive=readonly needs readonly, too")
+    if recursive == "readonly" and said.get("bind-propagation") != "rprivate":
+        raise BadValue(text, "bind-recursive=readonly needs bind-propagation=rprivate, too")
     if folder and mount.type == Mount.TYPE_BIND and mount.source.startswith("."):
         mount.source = absolute(mount.source, folder)
     check_mount(mount, text)

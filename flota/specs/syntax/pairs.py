@@ -16,14 +16,16 @@ def split_fields(text: str) -> list[str]:
         raise BadValue(text, str(error)) from None
 
 
-def read_pairs(text: str, known: Collection[str] = (), alone: Collection[str] = ()) -> Iterator[tuple[str, str]]:
+def read_pairs(
+    text: str, known: Collection[str] = (), alone: Collection[str] = (), *, trim: bool = False
+) -> Iterator[tuple[str, str]]:
     """Each key, in lower case, and its value. Keys in `alone` need no value: it is `true`. `known` is for hints.
 
-    Blanks around a value are refused: they would become part of a name or path. Raises BadValue.
+    Blanks around a value are refused unless `trim`: they would become part of a name or path. Raises BadValue.
     """
     for field in split_fields(text):
         key, equals, value = field.partition("=")
-        key = key.strip().lower()
+        key, value = key.strip().lower(), value.strip() if trim else value
         if not equals and key in alone:
             yield key, "true"
             continue
@@ -37,6 +39,7 @@ def read_pairs(text: str, known: Collection[str] = (), alone: Collection[str] = 
 def key_value(text: str) -> tuple[str, str]:
     """KEY=VALUE; KEY alone has an empty value (labels)."""
     key, _, value = text.partition("=")
+    key = key.lstrip()
     if not key or any(character.isspace() for character in key):
         raise BadValue(text, "KEY=VALUE is needed, without blanks in KEY")
     return key, value

@@ -15,7 +15,7 @@ from flota.specs.errors import BadValue
 NANO = 1_000_000_000
 _DURATION_UNITS = {"ns": 1, "us": 1_000, "µs": 1_000, "ms": 1_000_000, "s": NANO, "m": 60 * NANO, "h": 3600 * NANO}
 _DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h|d|w)", re.ASCII)
-_SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*(?:([kmgtp])i?)?b?", re.ASCII | re.IGNORECASE)
+_SIZE = re.compile(r"(\d+(?:\.\d*)?|\.\d+)\s*(?:([kmgtp])i?)?b?", re.ASCII | re.IGNORECASE)
 _LARGEST = 2**63 - 1
 
 DURATION_FORM = "a duration such as 10s, 1m30s or 500ms is needed"
@@ -25,11 +25,12 @@ CPUS_FORM = "a number of CPUs such as 0.5 or 2 is needed, with at most 9 decimal
 
 def parse_duration(text: str, days: bool = False) -> int:
     """Nanoseconds of a duration. With `days`, d and w are units too (Compose knows them, Docker's flags do not)."""
-    if text.strip() == "0":
+    # Go takes a plus sign, and the Greek letter for the micro sign.
+    body = text.strip().removeprefix("+").replace("\u03bc", "µ")
+    if body == "0":
         return 0
     units = _DURATION_UNITS | ({"d": 24 * 3600 * NANO, "w": 7 * 24 * 3600 * NANO} if days else {})
     total, end = Decimal(0), 0
-    body = text.strip()
     negative = body.startswith("-")
     body = body.lstrip("-") if negative else body
     while end < len(body):

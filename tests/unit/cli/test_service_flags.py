@@ -277,7 +277,7 @@ def test_env_files_come_before_env_and_take_what_is_there(tmp_path: Path, monkey
     file = tmp_path / "env"
     file.write_text("# a comment\nA=1\n\n  B=two words\nMINE\nNOT_MINE\n")
     made = created("--env-file", str(file), "--env", "A=2", "--env", "MINE")
-    assert list(made.task.container.env) == ["A=2", "B=two words", "MINE=yes"]
+    assert list(made.task.container.env) == ["B=two words", "MINE=yes", "A=2"]
     for encoding in ("utf-8-sig", "utf-16"):
         file.write_text("LEVEL=5\r\n", encoding)
         assert list(created("--env-file", str(file)).task.container.env) == ["LEVEL=5"]
@@ -321,7 +321,7 @@ BAD = [
     ("--update-order first", "invalid --update-order 'first': one of stop-first, start-first is needed"),
     ("--rollback-failure-action rollback", "invalid --rollback-failure-action 'rollback': one of pause, continue is"),
     ("--update-max-failure-ratio 2", "invalid --update-max-failure-ratio 2.0: a share from 0 to 1 is needed"),
-    ("--env =x", "invalid --env '=x': KEY=VALUE or KEY is needed, without spaces in KEY"),
+    ("--env =x", "invalid --env '=x': KEY=VALUE or KEY is needed"),
     ("--label =x", "invalid --label '=x': KEY=VALUE is needed"),
     ("--publish 80:", "invalid --publish '80:': [[ADDRESS:]PUBLISHED:]TARGET[/tcp|udp|sctp] is needed"),
     ("--publish 70000:80", "invalid --publish '70000:80': '70000' is not a port from 0 to 65535"),

@@ -44,7 +44,7 @@ SERVICES = [
     ("extra_hosts: ['db:10.0.0.300']", "--host db:10.0.0.300", "extra_hosts[0]"),
     ("extra_hosts: ['db:10.0.0.3']", "--host db:10.0.0.3", TAKEN),
     ("healthcheck: {test: x, interval: 1us}", "--health-cmd x --health-interval 1us", "healthcheck.interval"),
-    ("labels: {' a': b}", "--container-label ' a=b'", "labels. a"),
+    ("labels: {'a ': b}", "--container-label 'a =b'", "labels.a "),
     (f"labels: {{a: {LONG}, b: {LONG}}}", f"--container-label a={LONG} --container-label b={LONG}", "labels"),
     (f"deploy: {{labels: {{a: {LONG}, b: {LONG}}}}}", f"--label a={LONG} --label b={LONG}", "deploy.labels"),
     ("logging: {options: {max-sise: 1m}}", "--log-opt max-sise=1m", "logging.options.max-sise"),

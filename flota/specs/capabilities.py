@@ -1,0 +1,37 @@
+"""Combines --cap-add and --cap-drop as Docker's client does. Pure."""
+
+from collections.abc import Iterable
+
+ALL, RESET = "ALL", "RESET"
+
+
+def normal(text: str) -> str:
+    """A capability's name in Docker's form: CAP_NET_ADMIN, ALL or RESET."""
+    name = text.strip().upper()
+    return name if name in (ALL, RESET) or name.startswith("CAP_") else f"CAP_{name}"
+
+
+def of_new_service(add: Iterable[str], drop: Iterable[str]) -> tuple[list[str], list[str]]:
+    """The added and the dropped ones; what is in both lists is added."""
+    added, dropped = _listed(map(normal, add)), _listed(map(normal, drop))
+    return added, [name for name in dropped if name not in added]
+
+
+def updated(
+    added: Iterable[str], dropped: Iterable[str], add: Iterable[str], drop: Iterable[str]
+) -> tuple[list[str], list[str]]:
+    """The two lists of a service after an update with `add` and `drop`.
+
+    Adding a dropped capability, or dropping an added one, only takes that back. RESET empties its list first.
+    """
+    to_add, to_drop = set(map(normal, add)), set(map(normal, drop))
+    has = set() if RESET in to_add else set(map(normal, added))
+    lacks = set() if RESET in to_drop else set(map(normal, dropped))
+    to_drop -= to_add
+    has, lacks = has - to_drop, lacks | (to_drop - has)
+    return _listed(has | (to_add - lacks)), _listed(lacks - to_add)
+
+
+def _listed(names: Iterable[str]) -> list[str]:
+    unique = set(names) - {RESET}
+    return [ALL] if ALL in unique else sorted(unique)
