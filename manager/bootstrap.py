@@ -4,9 +4,12 @@ Made in one transaction by the first manager. `first_identity` runs before, in t
 certificate to start at all.
 """
 
+from datetime import UTC, datetime
+
 from google.protobuf.duration_pb2 import Duration
 
 from flota.manager.ca.certificates import NODE_LIFE, Signer, create_request, create_root
+from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken, root_digest
@@ -14,13 +17,12 @@ from flota.rpc.auth.unlock_keys import new_unlock_key
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InitRequest
-from flota.v1.network_options import apply_default
+from flota.v1.network_options import DEFAULT_NETWORK, apply_default
 from flota.v1.objects_pb2 import Certificate, Cluster, Network, Node
-from flota.v1.specs_pb2 import ClusterSpec
+from flota.v1.specs_pb2 import CaConfig, ClusterSpec
 from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, OnLoss
 
 CLUSTER_NAME = "default"
-DEFAULT_NETWORK = "flota"
 INGRESS_NETWORK = "ingress"
 DEFAULT_POOLS = ("10.0.0.0/8",)
 DEFAULT_SUBNET_LENGTH = 24
@@ -29,9 +31,15 @@ DEFAULT_DATA_PATH_PORT = 4789
 DEFAULT_HEARTBEAT_SECONDS = 1
 
 
-def first_identity() -> tuple[IssuedIdentity, bytes]:
-    """A new root and the first manager's certificate; gives back the identity and PEM of the root's key."""
-    root_pem, root_key = create_root()
+def first_identity(asked: CaConfig | None = None) -> tuple[IssuedIdentity, bytes]:
+    """The first manager's identity and PEM of the root's key; the root is the one in `asked`, or a new one.
+
+    Raises InvalidArgument.
+    """
+    if asked is not None and (asked.signing_certificate or asked.signing_key):
+        root_pem, root_key = given_root(asked.signing_certificate, asked.signing_key, datetime.now(UTC))
+    else:
+        root_pem, root_key = create_root()
     request_pem, key_pem = create_request()
     node_id, cluster_id = new_id(), new_id()
     chain = Signer(root_pem, root_key).sign(request_pem, node_id, NodeRole.NODE_ROLE_MANAGER, cluster_id)
@@ -71,6 +79,7 @@ def create_cluster(
         feature_level=LEVEL,
     )
     cluster.spec.volume_on_loss = cluster.spec.volume_on_loss or OnLoss.ON_LOSS_WAIT
+    cluster.spec.ca.signing_certificate = cluster.spec.ca.signing_key = b""
     cluster.root_ca.certificate = root_pem
     cluster.root_ca.private_key = root_key
     cluster.root_ca.digest = root_digest(root_pem)

@@ -26,7 +26,7 @@ from flota.overlay import attachments
 from flota.overlay.addresses import network_namespace, task_namespace, uplink_addresses, uplink_number, version_of
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.diagnostics.checkup import View
-from flota.overlay.dns.resolver import Resolver
+from flota.overlay.dns.resolver import Resolver, links_of
 from flota.overlay.dns.server import ADDRESS, Server, Sockets
 from flota.overlay.dns.upstream import HostConfiguration, Open, Upstream, make_socket
 from flota.overlay.errors import NotAttached, OverlayError
@@ -279,6 +279,7 @@ class Network:
                     await self.mute_unready()
                 if needs_round:
                     self._reconciler.touch(networks)
+        await self._ports_in_force(task)
         node_address = ""
         if name_node(task.spec.container.hosts):
             # Through the network with the default route, as for everything else beyond its networks.
@@ -321,6 +322,7 @@ class Network:
             finally:
                 self._tasks[task_id] = kept
                 self._publisher.follow(kept)
+                server.links = links_of(kept)
                 server.follow(
                     [one.network_id for one in kept.networks], has_uplink=has_uplink if kept is new else had_uplink
                 )
@@ -362,6 +364,13 @@ class Network:
             if task is not None and task.endpoint.ports:
                 self._reconciler.touch(network.network_id for network in task.networks)
         self._locks.pop(task_id, None)
+        if task is not None:
+            await self._ports_in_force(task)
+
+    async def _ports_in_force(self, task: Task) -> None:
+        """Whoever starts or stops a container without a service relies on its ports at once."""
+        if task.endpoint.ports and not task.service_id:
+            await self._reconciler.in_force()
 
     async def _drain(self, task_id: str) -> None:
         """Wait (for a limited time) until the peers have acknowledged all data of its programs."""
@@ -494,6 +503,7 @@ class Network:
             upstream=Upstream(self._opener(task.id)) if nameservers else self._upstream,
             host=self._host,
         )
+        self._servers[task.id].links = links_of(task)
 
     def _opener(self, task_id: str) -> Open:
         """Makes sockets in a task's namespace: its own name servers may be on its networks."""

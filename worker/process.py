@@ -282,6 +282,7 @@ class Worker:
         stack.callback(metrics.register(metrics.TaskStates(self._tasks.by_state)))
         stack.push_async_callback(self._containers.stop)
         self._containers.start(found)
+        stack.push_async_callback(cancel, asyncio.create_task(self._runtime.replace_sockets()))
         if found:
             _log.info("adopted running containers", containers=len(found), tasks=len(remembered))
 

@@ -46,8 +46,12 @@ async def all_of(call: Call) -> list[Local]:
     """Containers of tasks (running or ended), and standalone ones."""
     told = await call.backend.agent.ListTasks(ListLocalTasksRequest())
     known = told.containers
-    tasks = [_local(task, None, known[task.id]) for task in told.tasks if container.exists(task)]
-    return tasks + await plain_ones(call)
+    others = await call.backend.containers.ListContainers(ListContainersRequest())
+    removed = set(others.removed_tasks)
+    tasks = (task for task in told.tasks if container.exists(task) and task.id not in removed)
+    return [_local(task, None, known[task.id]) for task in tasks] + [
+        _local(plain.task, plain, plain) for plain in others.containers
+    ]
 
 
 async def plain_ones(call: Call) -> list[Local]:

@@ -89,13 +89,14 @@ async def _run(node: Node, notifier: Notifier) -> str:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     async with AsyncExitStack() as stack:
+        stack.callback(node.gateway.close)
         stack.push_async_callback(node.stop)
+        # Both sockets are there for as long as the worker is: it mounts them into containers.
         server = socket_server(node)
+        node.gateway.open()
         await node.start()
         await server.start()
         stack.push_async_callback(server.stop, _GRACE)
-        stack.callback(node.gateway.close)
-        node.gateway.open()
         _log.info("listening", socket=str(node.paths.socket))
         async with TaskGroup() as group:
             tasks = [

@@ -4,6 +4,7 @@ import asyncio
 import ipaddress
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
 
 import grpc.aio
 import structlog
@@ -12,11 +13,13 @@ from flota.base.background import TaskGroup, to_the_end
 from flota.base.port_holders import holder
 from flota.manager.allocator.networks import IPV6_LENGTH
 from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, DEFAULT_SUBNET_LENGTH, first_identity
+from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
 from flota.manager.operations.rules import check_cluster_spec
 from flota.node import addresses
 from flota.node import record as records
 from flota.node.child_config import BootstrapOptions
+from flota.node.forced_settings import apply_settings
 from flota.node.node import Node
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import (
@@ -24,7 +27,6 @@ from flota.rpc.errors import (
     FailedPrecondition,
     FlotaError,
     InvalidArgument,
-    Unsupported,
     error_from,
 )
 from flota.v1.ca_pb2 import WithdrawNodeRequest
@@ -55,7 +57,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         port = request.data_path_port or DEFAULT_DATA_PATH_PORT
         if found := await asyncio.to_thread(holder, port, "udp"):
             raise FailedPrecondition(f"cannot init: UDP {port} is taken ({found}): choose another by --data-path-port")
-        issued, root_key = await asyncio.to_thread(first_identity)
+        issued, root_key = await asyncio.to_thread(first_identity, request.spec.ca)
         await node.take_identity(issued)
         record.data_path_port = port
         record.managers.add(node_id=issued.node_id, address=record.advertise_address)
@@ -156,7 +158,8 @@ async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
             node.bootstrap = None
             node.operation = ""
         await node.save_record()
-        return await join_instructions(node)
+    await apply_settings(node, request.spec)
+    return await join_instructions(node)
 
 
 async def join_instructions(node: Node) -> InitResponse:
@@ -178,10 +181,10 @@ async def join_instructions(node: Node) -> InitResponse:
 
 
 def check_init(request: InitRequest) -> None:
-    """Raises InvalidArgument, Unsupported."""
+    """Raises InvalidArgument."""
     check_cluster_spec(request.spec)
-    if request.spec.ca.signing_certificate or request.spec.ca.signing_key:
-        raise Unsupported("a swarm begins with a root certificate of its own: swarm ca --rotate --ca-cert replaces it")
+    if (ca := request.spec.ca).signing_certificate or ca.signing_key:
+        given_root(ca.signing_certificate, ca.signing_key, datetime.now(UTC))
     _check_availability(request.availability)
     port, length = request.data_path_port, request.subnet_length
     if port and not 1024 <= port <= 49151:

@@ -48,7 +48,7 @@ KEYS = {
     "Mount.volume_lease": "VolumeOptions.Lease",
     "Mount.tmpfs_size_bytes": "TmpfsOptions.SizeBytes", "Mount.tmpfs_mode": "TmpfsOptions.Mode",
     # Only for standalone containers.
-    "Mount.tmpfs_options": "",
+    "Mount.tmpfs_options": "", "NetworkAttachmentConfig.links": "",
     "ResourceRequirements.cpu_shares": "", "ResourceRequirements.cpuset_cpus": "",
     "ResourceRequirements.cpuset_mems": "",
     "ResourceRequirements.pids_limit": "Limits.Pids", "ResourceRequirements.memory_swap_bytes": "SwapBytes",

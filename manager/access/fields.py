@@ -74,7 +74,7 @@ ORDINARY = _names(
         "PlacementPreference": "spread",
         "SpreadOver": "descriptor",
         "Platform": "architecture os",
-        "NetworkAttachmentConfig": "addresses driver_options",
+        "NetworkAttachmentConfig": "addresses driver_options links",
         "EndpointSpec": "mode",
         "PortConfig": "name target_port publish_mode proxy_protocol host_address last_published_port interface",
         "HttpRoute": """
@@ -82,7 +82,7 @@ ORDINARY = _names(
             max_requests access_log timeout auth_headers sign_in auth_only redirect rewrite burst compress
         """,
         "Router": "name tls_options middlewares closed",
-        "NetworkSpec": "annotations ipv6_enabled internal attachable ipam",
+        "NetworkSpec": "annotations ipv6_enabled internal attachable ipam ipam_options",
         "IpamConfig": "subnet range gateway reserved",
         "SecretSpec": "annotations data template_driver",
         "ConfigSpec": "annotations data template_driver",

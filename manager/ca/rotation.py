@@ -50,6 +50,12 @@ def begin(root: RootCa, asked: CaConfig, now: datetime.datetime) -> None:
     root.rotation.CopyFrom(coming)
 
 
+def is_newest(root: RootCa, asked: CaConfig, now: datetime.datetime) -> bool:
+    """Whether `asked` has the root that the swarm has, or is getting. Raises InvalidArgument."""
+    certificate, _ = given_root(asked.signing_certificate, asked.signing_key, now)
+    return certificate == (root.rotation.certificate or root.certificate)
+
+
 def finish(root: RootCa) -> None:
     """Make the coming root of a rotation the root."""
     coming = root.rotation

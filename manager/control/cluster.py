@@ -71,6 +71,8 @@ class ClusterCalls(ControlBase):
                     tx.check_level("--volume-on-loss", 4)
                 if request.spec.volume_move_rate:
                     tx.check_level("--volume-move-bwlimit", 4)
+                if request.spec.raft.election_tick or request.spec.raft.heartbeat_tick:
+                    tx.check_level("a tick of Raft other than the default", 4)
                 if request.spec.trusted_proxies:
                     tx.check_level("a trusted proxy", 4)
                 if request.spec.acme.eab_secret or request.spec.acme.profile:
@@ -141,6 +143,7 @@ def set_unlock_key(cluster: Cluster, rotate: bool) -> None:
 
 def _rotate_root(cluster: Cluster, asked: CaConfig, stored: CaConfig, now: datetime.datetime) -> None:
     """Begin a rotation of the root if `asked` wants one. Raises InvalidArgument."""
-    if asked.signing_certificate or asked.signing_key or asked.force_rotate != stored.force_rotate:
+    is_given = bool(asked.signing_certificate or asked.signing_key)
+    if asked.force_rotate != stored.force_rotate or (is_given and not rotation.is_newest(cluster.root_ca, asked, now)):
         rotation.begin(cluster.root_ca, asked, now)
     cluster.spec.ca.signing_certificate = cluster.spec.ca.signing_key = b""

@@ -112,7 +112,7 @@ def check_demotion(node: Node, nodes: Iterable[Node], members: list[MemberStatus
     """Refuse to demote the last manager, and one without which the rest has no quorum. Raises FailedPrecondition."""
     managers = [one for one in nodes if one.spec.desired_role == NodeRole.NODE_ROLE_MANAGER and one.id != node.id]
     if not managers:
-        raise FailedPrecondition(f"node {name_of(node)} is the last manager of the swarm: it cannot be demoted")
+        raise FailedPrecondition(f"node {name_of(node)}: attempting to demote the last manager of the swarm")
     if not any(member.node_id == node.id and member.voter for member in members):
         return
     rest = [member for member in members if member.voter and member.node_id != node.id]

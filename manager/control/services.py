@@ -64,7 +64,7 @@ class Services(ControlBase):
         Raises InvalidArgument, NotFound (a reference), AlreadyExists (the name, a port), Unsupported.
         """
         spec, id = spec_of("service", request), self._id_for(request)
-        made = await self._operate(lambda tx, op: services.create_service(tx, op, spec, id))
+        made = await self._operate(lambda tx, op: services.create_service(tx, op, spec, id, request.as_given))
         created = self._store.services.get(id) or made
         return CreateServiceResponse(service=shown_service(created), warnings=self._all_warnings(created))
 
@@ -150,7 +150,8 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
     """UpdateService is both an update and a rollback."""
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
         return services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
-    return services.update_service(tx, op, request.service_id, spec_of("service", request), request.version)
+    spec = spec_of("service", request)
+    return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)
 
 
 def _warnings(spec: ServiceSpec) -> list[str]:

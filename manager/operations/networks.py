@@ -12,7 +12,6 @@ from flota.manager.access.permissions import (
     needs_role,
     stack_of,
 )
-from flota.manager.bootstrap import DEFAULT_NETWORK
 from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation
@@ -21,7 +20,7 @@ from flota.manager.operations.rules import check_network
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
-from flota.v1.network_options import PARENT_OPTION, apply_default, is_in_lan
+from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.task_states import is_terminal, task_name

@@ -6,12 +6,11 @@ time the service is there.
 
 from typing import TypeVar
 
-from flota.manager.bootstrap import DEFAULT_NETWORK
 from flota.manager.operations.claims import Claim
 from flota.manager.operations.rules import check_files
 from flota.manager.store import Transaction, View
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.v1.network_options import BRIDGE, PREDEFINED
+from flota.v1.network_options import BRIDGE, DEFAULT_NETWORK, PREDEFINED
 from flota.v1.objects_pb2 import Config, Network, Secret
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import FileTarget, PortConfig

@@ -37,11 +37,12 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
 
+_LARGEST_AS_GIVEN = 256 << 10
 # A service's present spec is not on all its tasks yet, or failed on the way there.
 _NOT_COMPLETED = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
 
 
-def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "") -> Service:
+def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = "", as_given: bytes = b"") -> Service:
     """A new service; one without a name gets a random one. If `id` exists, this is a retry and nothing changes.
 
     Raises InvalidArgument, PermissionDenied, NotFound (a reference), AlreadyExists (name, port, route), Unsupported.
@@ -56,7 +57,7 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
     check_service(asked)
     if (holder := tx.services.by_name(name)) is not None:
         raise AlreadyExists(f"service name {name!r} is taken by service {holder.id}")
-    service = Service(id=id or op.new_id(), spec=with_defaults(asked))
+    service = Service(id=id or op.new_id(), spec=with_defaults(asked), as_given=_storable(tx, as_given))
     _complete(tx, op, service.spec, None)
     _admit(tx, op, service, None)
     service.spec_version.index = op.next_version()
@@ -69,9 +70,16 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
 
 
 def update_service(
-    tx: Transaction, op: Operation, reference: str, spec: ServiceSpec, version: Version | None = None
+    tx: Transaction,
+    op: Operation,
+    reference: str,
+    spec: ServiceSpec,
+    version: Version | None = None,
+    as_given: bytes = b"",
 ) -> Service:
     """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
+
+    `as_given` comes from Docker's API, which shows every update: that one is noted, but the target of a rollback stays.
 
     Raises what `create_service` raises, OutOfSequence, Unsupported (another name or mode), FailedPrecondition.
     """
@@ -92,15 +100,27 @@ def update_service(
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
     # Compared again: pinning a signed image may have led to the stored spec.
+    if as_given := _storable(tx, as_given):
+        changed.as_given = as_given
+        changed.repeated_spec_version.CopyFrom(stored.spec_version)
     if changed.spec == stored.spec and not update_status.is_paused(stored):
-        return stored
-    changed = _with_update_status(changed, stored, op.now())
+        if not as_given:
+            return stored
+    else:
+        changed = _with_update_status(changed, stored, op.now())
     if changed.spec != stored.spec:
         _begin_update(tx, op, changed, stored)
         record(tx, stored, "created", seconds(stored.meta.created_at))
         record(tx, changed, "updated", op.now())
     tx.update(changed)
     return changed
+
+
+def _storable(tx: Transaction, as_given: bytes) -> bytes:
+    """Nothing below feature level 4. Raises InvalidArgument."""
+    if len(as_given) > _LARGEST_AS_GIVEN:
+        raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
+    return as_given if tx.level >= 4 else b""
 
 
 def _with_update_status(changed: Service, stored: Service, now: float) -> Service:
@@ -153,6 +173,7 @@ def resume_update(tx: Transaction, op: Operation, reference: str) -> Service:
 def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Service) -> None:
     # A sleeping service wakes, so that the user sees at once whether the change works.
     changed.ClearField("asleep_since")
+    changed.ClearField("repeated_spec_version")
     if not _keeps_rollback_target(tx, op, changed.spec, stored):
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
@@ -191,6 +212,9 @@ def roll_back_service(
         go_to(changed, target.spec, target.spec_version)
     elif stored.HasField("previous_spec"):
         go_to(changed, stored.previous_spec, stored.previous_spec_version)
+    elif stored.HasField("repeated_spec_version"):
+        # Its PreviousSpec is the spec that it has.
+        return stored
     else:
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
     earlier = changed.spec.SerializeToString(deterministic=True)
@@ -209,6 +233,7 @@ def roll_back_service(
 def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: int) -> None:
     changed.ClearField("asleep_since")
     changed.ClearField("update_status")
+    changed.ClearField("repeated_spec_version")
     if stored.update_status.state == UpdateStatus.STATE_PAUSED:
         # A rollback does not go back to what has failed; `rollback --to` still can.
         changed.ClearField("previous_spec")

@@ -117,10 +117,15 @@ class Transaction:
         if key not in self.actions:
             self.actions[key] = StoreAction(kind=StoreAction.KIND_REQUIRE, object=wrap(_key_only(thing)))
 
+    @property
+    def level(self) -> int:
+        """The swarm's feature level."""
+        cluster = next(iter(self.clusters), None)
+        return cluster.feature_level if cluster is not None else 0
+
     def check_level(self, what: str, since: int) -> None:
         """Refuse what not all managers would understand. Raises FailedPrecondition."""
-        cluster = next(iter(self.clusters), None)
-        level = cluster.feature_level if cluster is not None else 0
+        level = self.level
         if level < since:
             raise FailedPrecondition(
                 f"{what} needs feature level {since}, and the swarm has {level}: upgrade flota on all managers; "

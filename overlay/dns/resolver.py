@@ -4,7 +4,7 @@ A container sees the names of the networks it is on, in their order: the first n
 """
 
 import ipaddress
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from random import Random
 from typing import TypeVar
@@ -12,8 +12,12 @@ from typing import TypeVar
 from flota.overlay.dns import wire
 from flota.overlay.dns.names import NameTable
 from flota.overlay.model import Model
+from flota.v1.links import parse_link
+from flota.v1.objects_pb2 import Task
 
 T = TypeVar("T")
+# A container's own names for others: alias → (network, name there).
+Links = Mapping[str, Sequence[tuple[str, str]]]
 
 # Seconds. Clients that cache must follow a change soon.
 TTL = 2
@@ -36,6 +40,15 @@ def _records(kind: int, addresses: Iterable[str]) -> list[bytes]:
     return []
 
 
+def links_of(task: Task) -> Links:
+    """The links of its networks, in lower case."""
+    links: dict[str, list[tuple[str, str]]] = {}
+    for place in task.networks:
+        for name, alias in map(parse_link, place.links):
+            links.setdefault(alias.lower(), []).append((place.network_id, name.lower()))
+    return links
+
+
 class Resolver:
     """Names as seen by tasks on this node. `random` shuffles the answers."""
 
@@ -46,7 +59,9 @@ class Resolver:
         self._revision = -1
         self._records: dict[tuple[int, str, tuple[str, ...]], list[bytes] | None] = {}
 
-    def answer(self, question: wire.Question, networks: Sequence[str], limit: int | None) -> bytes | None:
+    def answer(
+        self, question: wire.Question, networks: Sequence[str], limit: int | None, links: Links | None = None
+    ) -> bytes | None:
         """The answer for a task on `networks`, of at most `limit` bytes (None: any); None if it is not ours to give."""
         if question.kind == wire.PTR:
             return self._reverse(question, networks, limit)
@@ -57,7 +72,9 @@ class Resolver:
             records = [wire.service_record(target, port, TTL) for target, port in places]
             self._shuffle(records)
             return wire.reply(question, wire.NOERROR, records, limit)
-        known = self._known(question.kind, question.name, networks)
+        known = self._linked(question, links) if links else None
+        if known is None:
+            known = self._known(question.kind, question.name, networks)
         if known is None:
             # Before the first complete set a missing name may still exist: this is a failure, not NXDOMAIN.
             if not self._model.complete and "." not in question.name:
@@ -67,6 +84,12 @@ class Resolver:
             known = known.copy()
             self._shuffle(known)
         return wire.reply(question, wire.NOERROR, known, limit)
+
+    def _linked(self, question: wire.Question, links: Links) -> list[bytes] | None:
+        """The records of the containers that have this name as an alias; None if none of them is there."""
+        found = (self._known(question.kind, name, [network]) for network, name in links.get(question.name, ()))
+        there = [records for records in found if records is not None]
+        return [*dict.fromkeys(record for records in there for record in records)] if there else None
 
     def _known(self, kind: int, name: str, networks: Sequence[str]) -> list[bytes] | None:
         """The addresses of a name as records (not to be changed), None if it is not ours; until a name changes."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from flota.base.background import cancel
 from flota.overlay.dns import wire
-from flota.overlay.dns.resolver import Resolver
+from flota.overlay.dns.resolver import Links, Resolver
 from flota.overlay.dns.upstream import HostConfiguration, Upstream
 
 ADDRESS = "127.0.0.11"
@@ -83,6 +83,7 @@ class Server:
         self._host = host
         self._loop = asyncio.get_running_loop()
         self.has_uplink = sockets.has_uplink
+        self.links: Links = {}
         self._tcp_queries: set[asyncio.Task[None]] = set()
         self._forwards: set[asyncio.Task[None]] = set()
         self._loop.add_reader(sockets.datagram, self._readable)
@@ -114,7 +115,7 @@ class Server:
                 if error.reply is not None:
                     self._send(error.reply, asker)
                 continue
-            answer = self._resolver.answer(question, self._networks, question.limit)
+            answer = self._resolver.answer(question, self._networks, question.limit, self.links)
             if answer is not None:
                 self._send(answer, asker)
             elif len(self._forwards) >= _WAITING:
@@ -169,7 +170,7 @@ class Server:
             question = wire.parse(data)
         except wire.Malformed as error:
             return error.reply
-        answer = self._resolver.answer(question, self._networks, None)
+        answer = self._resolver.answer(question, self._networks, None, self.links)
         if answer is None:
             answer = await self._upstream.ask(data, question, self._servers(), stream=True)
         return answer

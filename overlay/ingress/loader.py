@@ -83,6 +83,8 @@ class Publisher:
         self._node_made = 0
         self._networks: dict[str, _Loaded] = {}
         self._held: dict[NodePort, list[_Held]] = {}
+        # Ports that tasks have given back, and that may still be in the rules.
+        self._released: set[NodePort] = set()
         # What ports of one address are called in their network's namespace.
         self._inner: dict[NodePort, int] = {}
         # Addresses of the interfaces that ports of the mesh name.
@@ -112,7 +114,7 @@ class Publisher:
                     # Said twice: for all addresses of IPv4, and of IPv6.
                     continue
                 port, overlapping = port_of(chosen), self._overlapping(_key(chosen))
-                if not task.service_id and (overlapping or port in self._node):
+                if not task.service_id and (overlapping or (port in self._node and port not in self._released)):
                     # Of two tasks of a service one takes over from the other; this one would wait for ever.
                     raise PortTaken(chosen.published_port, "port is already allocated")
                 if not overlapping and self._is_taken(port, chosen.host_address):
@@ -154,6 +156,7 @@ class Publisher:
             self._held[port] = [one for one in holders if one.task_id != task_id]
             if not self._held[port]:
                 del self._held[port]
+                self._released.add(port)
 
     async def adopt(self, ways: Uplinks) -> None:
         """Read what an earlier process loaded into the node's namespace and these networks'."""
@@ -202,6 +205,7 @@ class Publisher:
             for network_id in mesh.keys() & wanted.keys():
                 wanted[network_id] = dict(mesh[network_id])
                 node |= publish.mesh_in_node(mesh[network_id], ways.networks[network_id].addresses, self._interfaces)
+            released, held = set(self._released), set(self._held)
             for port, holders in self._held.items():
                 if len(port) == 3:
                     continue
@@ -222,6 +226,7 @@ class Publisher:
             results = await asyncio.gather(*loads, return_exceptions=True)
             if ways.networks:
                 await self._load_node(node)
+                self._released -= released - held
             for result in results:
                 if isinstance(result, BaseException):
                     raise result

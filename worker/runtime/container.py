@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from flota.overlay import Sandbox
+from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
 from flota.worker.images.config import ImageConfig
 from flota.worker.logs.shipping.order import Order
@@ -67,6 +68,7 @@ class Container:
     mounted: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     # Its input stays open when an attached client leaves.
     keeps_input: bool = False
+    options: HostOptions | None = None
 
     @property
     def id(self) -> str:

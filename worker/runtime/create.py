@@ -18,7 +18,18 @@ from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount
 from flota.worker.logs import chain
 from flota.worker.logs.rotation import Rule
-from flota.worker.runtime import bundle, cdi, devices, monitor, mount_config, mounts, rootfs, rootfs_paths, shares
+from flota.worker.runtime import (
+    bundle,
+    cdi,
+    devices,
+    host_options,
+    monitor,
+    mount_config,
+    mounts,
+    rootfs,
+    rootfs_paths,
+    shares,
+)
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.cgroups import Cgroups
 from flota.worker.runtime.container import BadContainer, Container, Log
@@ -112,6 +123,8 @@ class Maker:
         users = self._users_of(container)
         own = users.path if users is not None else None
         config = bundle.configuration(container, account, placed, paths.rootfs, self.machine, found, own)
+        if container.options is not None:
+            host_options.add(config, container.options)
         if given := container.task.assigned_generic:
             catalogue = self.described_devices.read()
             names = cdi.chosen(catalogue, given, of_service=bool(container.task.service_id))

@@ -23,6 +23,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 
 from flota.base import small_files
+from flota.v1.host_lines import written
 from flota.worker.runtime import bundle, mount_config, mounts, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer, Container, ContainerError, PlacedFile
@@ -155,7 +156,7 @@ def _working_directory(container: Container, rootfs: Path, account: Account, roo
 
 def _network_files(container: Container, directory: Path, root: Account) -> list[HostMount]:
     contents = {
-        "hosts": "".join(f"{line}\n" for line in container.sandbox.hosts),
+        "hosts": "".join(map(written, container.sandbox.hosts)),
         "hostname": f"{container.hostname}\n",
         "resolv.conf": container.sandbox.resolv_conf,
     }

@@ -44,6 +44,7 @@ from flota.worker.runtime import (
     machine,
     mounts,
     rootfs,
+    stale_sockets,
     stopped_mounts,
     user_namespace,
 )
@@ -78,6 +79,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _INIT = "catatonit"
+_DAEMON_SOCKETS = ("docker.sock", "flota.sock")
 _END_LIMIT = 10.0
 _LEAVE_LIMIT = 5.0
 _LEAVE_PAUSE = 0.005
@@ -505,6 +507,23 @@ class Runtime:
             self.keepers.end_freeze(container_id)
         self._freezer.adopt(name for name, one in result.items() if one.phase == Phase.RUNNING)
         return result
+
+    async def replace_sockets(self) -> None:
+        """Give adopted containers the daemon's new sockets, if they have mounted those of an earlier one."""
+        sockets = [self._run / name for name in _DAEMON_SOCKETS]
+
+        async def replace_in(container_id: str, pid: int) -> None:
+            config = self._paths(container_id).config
+            try:
+                for target in await self._in_thread(stale_sockets.replace, pid, config, sockets):
+                    log.info("container %s has the daemon's new socket at %s", container_id, target)
+            except OSError as error:
+                if self.runs(container_id):
+                    log.warning("container %s keeps a dead socket until it is restarted: %s", container_id, error)
+
+        for container_id, one in list(self._containers.items()):
+            if not one.has_ended:
+                await replace_in(container_id, one.record.pid)
 
     def _on_disk(self, again: Set[str]) -> dict[str, Record | None]:
         """Every container with files in any directory; None for those that must be removed."""

@@ -15,23 +15,17 @@ from pathlib import Path
 from typing import Protocol
 
 from flota.overlay import NotAttached, Sandbox
-from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
-from flota.specs.errors import SpecError
-from flota.specs.rules.network import check_network
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 from flota.v1.ids import container_id
-from flota.v1.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED, is_in_lan
+from flota.v1.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.task_states import task_name
-from flota.v1.types_pb2 import IpamConfig, NetworkAttachment
-from flota.worker.standalone import addresses
+from flota.v1.types_pb2 import NetworkAttachment
+from flota.worker.standalone import addresses, subnets
 from flota.worker.standalone.network_attachments import NetworkAttachments
 from flota.worker.standalone.records import Records
-
-# Docker's own: a /16 each, the first for the predefined one.
-_POOL = [ipaddress.IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
-_POOL += list(ipaddress.IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
 
 
 class Overlay(Protocol):
@@ -69,7 +63,7 @@ class Bridges:
 
     def start(self) -> None:
         """Know the networks again."""
-        own = Network(id=BRIDGE, ipam=[_ipam(_POOL[0])], local=True)
+        own = Network(id=BRIDGE, ipam=[subnets.PREDEFINED], local=True)
         own.spec.annotations.name = own.spec.driver.name = BRIDGE
         self._networks = {own.id: own} | {network.id: network for network in self._records.all()}
         for network in self._networks.values():
@@ -121,14 +115,8 @@ class Bridges:
             raise AlreadyExists(f"network with name {name} already exists")
         made = Network(id=secrets.token_hex(32), spec=spec, local=True)
         made.meta.created_at.GetCurrentTime()
-        if is_in_lan(spec):
-            try:
-                check_network(spec)
-            except SpecError as error:
-                raise InvalidArgument(str(error)) from None
-        elif len(spec.ipam) > 1 or any(":" in config.subnet for config in spec.ipam):
-            raise InvalidArgument("a network of one node (driver bridge) has one subnet, of IPv4")
-        made.ipam.extend(map(self._subnet, spec.ipam or [IpamConfig()]))
+        used = [config.subnet for one in self._networks.values() for config in one.ipam]
+        made.ipam.extend(subnets.choose(spec, used))
         self._records.save(made.id, made)
         self._networks[made.id] = made
         self._overlay.set_local(list(self._networks.values()))
@@ -155,28 +143,6 @@ class Bridges:
         self._records.delete(network_id)
         del self._networks[network_id]
         self._overlay.set_local(list(self._networks.values()))
-
-    def _subnet(self, asked: IpamConfig) -> IpamConfig:
-        used = [ipaddress.ip_network(config.subnet) for one in self._networks.values() for config in one.ipam]
-        if asked.subnet:
-            try:
-                subnet = ipaddress.ip_network(asked.subnet)
-            except ValueError:
-                raise InvalidArgument.of("subnet", asked.subnet, "a network like 172.20.0.0/16 is needed") from None
-            if any(subnet.overlaps(one) for one in used):
-                raise InvalidArgument.of("subnet", asked.subnet, "it overlaps another network of this node")
-        else:
-            free = (one for one in _POOL if not any(one.overlaps(other) for other in used))
-            found = next(free, None)
-            if found is None:
-                raise ResourceExhausted("all predefined address pools have been fully subnetted: give a --subnet")
-            subnet = found
-        made = _ipam(subnet)
-        if asked.gateway:
-            made.gateway = asked.gateway
-        made.range = asked.range
-        made.reserved.update(asked.reserved)
-        return made
 
     # Containers on the networks.
 
@@ -291,6 +257,7 @@ class Bridges:
                 self._allocate_local(wanted) if is_local else await self._swarm.take(task.id, task_name(task), wanted)
             )
             known.gateway_priority, known.target = wanted.gateway_priority, wanted.network_id
+            known.links[:] = wanted.links
             given.append(known)
         return known
 
@@ -365,7 +332,3 @@ class Bridges:
 
 
 _UPDATE, _REMOVE = AssignmentChange.ACTION_UPDATE, AssignmentChange.ACTION_REMOVE
-
-
-def _ipam(subnet: ipaddress.IPv4Network | ipaddress.IPv6Network) -> IpamConfig:
-    return IpamConfig(subnet=str(subnet), gateway=str(subnet[1]))

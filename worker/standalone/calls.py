@@ -63,6 +63,8 @@ class ContainerCalls(ContainersServicer):
         self._containers = containers
         self._task_calls = task_calls
         self._changes = changes
+        # Ended tasks whose containers a user has removed. Their logs stay for their services.
+        self._removed_tasks: set[str] = set()
 
     def _container(self, container_id: str) -> StandaloneContainer:
         return self._containers.standalone.find(container_id)
@@ -84,13 +86,16 @@ class ContainerCalls(ContainersServicer):
         for plain in found:
             plain.log_path = str(self._runtime.log_file(plain.task.id))
             plain.paused = self._runtime.is_paused(plain.task.id)
-        return messages.ListContainersResponse(containers=found)
+        return messages.ListContainersResponse(containers=found, removed_tasks=self._removed_tasks)
 
     async def StartContainer(
         self, request: messages.StartContainerRequest, context: Any
     ) -> messages.StartContainerResponse:
         """Raises NotFound, FailedPrecondition."""
-        return messages.StartContainerResponse(unchanged=not await self._container(request.id).start())
+        container = self._container(request.id)
+        started = await container.start()
+        await self._containers.standalone.links_settled()
+        return messages.StartContainerResponse(unchanged=not started)
 
     async def StopContainer(
         self, request: messages.StopContainerRequest, context: Any
@@ -98,11 +103,10 @@ class ContainerCalls(ContainersServicer):
         """Raises NotFound, InvalidArgument; with restart FailedPrecondition."""
         container = self._container(request.id)
         _signal(request.signal)
-        stopped = await container.stop(request.signal, request.grace if request.HasField("grace") else None)
-        if stopped:
-            self._history.record("stop", container.record)
+        grace = request.grace if request.HasField("grace") else None
+        stopped = await (container.restart if request.restart else container.stop)(request.signal, grace)
         if request.restart:
-            await container.start()
+            await self._containers.standalone.links_settled()
             self._history.record("restart", container.record)
         return messages.StopContainerResponse(unchanged=not stopped)
 
@@ -129,6 +133,8 @@ class ContainerCalls(ContainersServicer):
     ) -> messages.UpdateContainerResponse:
         """Raises NotFound, InvalidArgument, FailedPrecondition, Internal."""
         container = self._container(request.id)
+        if request.unlink:
+            await container.neighbours.unlink(request.unlink)
         if request.HasField("resources"):
             try:
                 await self._runtime.update(container.id, request.resources)
@@ -143,6 +149,11 @@ class ContainerCalls(ContainersServicer):
         self, request: messages.RemoveContainerRequest, context: Any
     ) -> messages.RemoveContainerResponse:
         """Raises NotFound, FailedPrecondition, Internal."""
+        status = self._containers.status(request.id)
+        if self._containers.standalone.get(request.id) is None and status is not None and is_over(status.state):
+            known = {one for one in self._removed_tasks if self._containers.status(one) is not None}
+            self._removed_tasks = known | {request.id}
+            return messages.RemoveContainerResponse()
         try:
             await self._container(request.id).delete(force=request.force, with_volumes=request.volumes)
         except ContainerError as error:

@@ -15,13 +15,14 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from typing import Any, TypeVar
 
 import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.background import cancel
 from flota.base.notifier import Notifier
-from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.v1.containers_pb2 import PlainContainer, UpdateContainerRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, task_name
@@ -29,6 +30,7 @@ from flota.v1.types_pb2 import ContainerHealth, HealthConfig, RestartPolicy, Tas
 from flota.worker.runtime.container import ContainerError, ContainerState
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.history import health_action
+from flota.worker.standalone.neighbours import Neighbours
 from flota.worker.standalone.records import Records
 from flota.worker.standalone.wiring import Wiring, attachment
 from flota.worker.tasks.controller import Controller
@@ -36,6 +38,7 @@ from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.state_machine import ASSIGNED, READY, RUNNING, SHUTDOWN, STARTING, State, is_over
 
 _log = structlog.get_logger("containers")
+T = TypeVar("T")
 
 # Restart backoff: doubled each time, reset after a run that lasted.
 _FIRST_PAUSE, _LONGEST_PAUSE, _LASTING = 0.1, 60.0, 10.0
@@ -62,15 +65,23 @@ class StandaloneContainer:
         records: Records[PlainContainer],
         record_event: OnEvent,
         remove: Remove,
+        others: Callable[[str], Task | None],
     ) -> None:
-        """`record_event` gets every event in Docker's terms; `remove` deletes the container's files."""
+        """`record_event` gets every event in Docker's terms; `remove` deletes the container's files; `others` finds
+        the node's containers by id.
+        """
         self.record = record
-        self.wiring = Wiring(record, bridges, self._save, partial(parts.containers.edit_hosts, record.task.id))
+        edit_hosts = partial(parts.containers.edit_hosts, record.task.id)
+        self.wiring = Wiring(record, bridges, self._save, edit_hosts)
         self._parts = parts
         self._records = records
         self._record_event = record_event
         self._remove = remove
+        self.neighbours = Neighbours(record, others, bridges, self._save, edit_hosts)
         self._lock = asyncio.Lock()
+        self._requests: set[asyncio.Task[Any]] = set()
+        # Set between the stop and the start of a restart, which `--rm` must survive.
+        self._starts_again = False
         self._controller: Controller | None = None
         self._runs: asyncio.Task[None] | None = None
         self._changes = Notifier()
@@ -127,37 +138,69 @@ class StandaloneContainer:
         if ASSIGNED < status.state <= RUNNING:
             controller = self._make_controller(status=status, found=found)
             controller.assign(_wanted(controller.task, RUNNING))
-            self._runs = asyncio.create_task(self._supervise(controller, None), name=f"container {self.id}")
+            self._begin(controller, None)
         elif self._may_restart(is_start=True):
-            self._runs = asyncio.create_task(self._supervise(None, None), name=f"container {self.id}")
+            self._begin(None, None)
 
     async def start(self) -> bool:
-        """Let it run; false if it does already. Raises FailedPrecondition when it cannot."""
-        async with self._lock:
-            if self.is_active:
-                if self.is_running or not self._is_finished():
-                    return False
-                await self._until_idle()
-            self._stop_requested.clear()
-            self.record.stopped, self.record.restarts = False, 0
-            started = asyncio.get_running_loop().create_future()
-            self._runs = asyncio.create_task(self._supervise(None, started), name=f"container {self.id}")
+        """Let it run; false if it does already. Raises FailedPrecondition when it cannot, NotFound."""
+        return await self._finish(self._start)
+
+    async def _start(self) -> bool:
+        await self._until_cleaned_up()
+        if self.is_active:
+            return False
+        self._require_startable()
+        self._stop_requested.clear()
+        self._controller = None
+        self.record.stopped, self.record.restarts = False, 0
+        started = asyncio.get_running_loop().create_future()
+        self._begin(None, started)
+        try:
             await started
-            return True
+        except FailedPrecondition:
+            await self._until_idle()
+            raise
+        return True
+
+    def _require_startable(self) -> None:
+        if self.removed:
+            raise NotFound(f"No such container: {self.id}")
+        self.neighbours.require_running()
+
+    async def restart(self, signal_name: str, grace: Duration | None) -> bool:
+        """Stop it and start it again; whether it ran. Raises what `start` does."""
+        return await self._finish(partial(self._restart, signal_name, grace))
+
+    async def _restart(self, signal_name: str, grace: Duration | None) -> bool:
+        await self._until_cleaned_up()
+        self._require_startable()
+        self._starts_again = True
+        try:
+            ran = await self._stop(signal_name, grace)
+        finally:
+            self._starts_again = False
+        await self._start()
+        return ran
 
     async def stop(self, signal_name: str = "", grace: Duration | None = None) -> bool:
         """Have it end, and not start again by itself; false if it did not run."""
-        async with self._lock:
-            if not self.is_active:
-                return False
-            self.record.stopped = True
-            self._save()
-            self._stop_requested.set()
-            if self.is_running:
-                self._record_event("kill", self.record)
-            self._end_run(signal_name, grace)
-            await self._until_idle()
-            return True
+        return await self._finish(partial(self._stop, signal_name, grace))
+
+    async def _stop(self, signal_name: str, grace: Duration | None, *, removing: bool = False) -> bool:
+        await self._until_cleaned_up()
+        if not self.is_active:
+            return False
+        self.record.stopped = True
+        self._save()
+        self._stop_requested.set()
+        if self.is_running:
+            self._record_event("kill", self.record)
+        self._end_run(signal_name, grace)
+        await self._until_idle()
+        if not removing:
+            self._record_event("stop", self.record)
+        return True
 
     async def shut_down(self) -> bool:
         """The machine shuts down: have it end, until the next worker starts it again; false if it did not run."""
@@ -191,6 +234,7 @@ class StandaloneContainer:
             with suppress(TimeoutError):
                 async with asyncio.timeout(KILL_LIMIT):
                     await self._changes.wait_for(lambda: self._exits > before or self.removed)
+                    await self._until_cleaned_up()
 
     def update(self, wanted: UpdateContainerRequest) -> None:
         """Remember other limits and another restart policy. Raises FailedPrecondition."""
@@ -202,6 +246,9 @@ class StandaloneContainer:
                 )
             spec.restart.CopyFrom(wanted.restart)
             self.record.unless_stopped = wanted.unless_stopped
+            if self._has_ended_for_good():
+                # It may be waiting for a restart that is not to come.
+                self._stop_requested.set()
         if wanted.HasField("resources"):
             spec.resources.CopyFrom(wanted.resources)
         self._save()
@@ -212,20 +259,40 @@ class StandaloneContainer:
 
         Raises FailedPrecondition when it runs and `force` is not said, ContainerError.
         """
-        if self.is_active:
-            if not force:
-                raise FailedPrecondition(
-                    f'cannot remove container "/{self.name}": container is running: stop the container before '
-                    "removing or force remove"
-                )
-            await self.stop(grace=Duration())
+        if force and self.is_running and self._lock.locked():
+            # Do not wait for the grace period of a stop that is under way.
+            await self._parts.containers.signal(self.id, signal.SIGKILL)
+        await self._finish(partial(self._delete, force, with_volumes))
+
+    async def _delete(self, force: bool, with_volumes: bool) -> None:
+        await self._until_cleaned_up()
+        if self.is_active and not force:
+            raise FailedPrecondition(
+                f'cannot remove container "/{self.name}": container is running: stop the container before '
+                "removing or force remove"
+            )
+        await self._stop("", Duration(), removing=True)
         if not self.removed:
             await self._remove_all(with_volumes=with_volumes)
+
+    async def _finish(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Requests take turns, and are completed even if their callers leave."""
+
+        async def in_turn() -> T:
+            async with self._lock:
+                return await request()
+
+        work = asyncio.create_task(in_turn(), name=f"container {self.id}: request")
+        self._requests.add(work)
+        work.add_done_callback(self._requests.discard)
+        # Nobody may be left to look at its error.
+        work.add_done_callback(lambda _: work.cancelled() or work.exception())
+        return await asyncio.shield(work)
 
     async def leave(self) -> None:
         """The worker stops: look after it no longer. It runs on."""
         await self.wiring.leave()
-        await cancel(self._runs)
+        await cancel(*self._requests, self._runs)
 
     # Waiting for it.
 
@@ -265,6 +332,10 @@ class StandaloneContainer:
 
     # Its runs.
 
+    def _begin(self, controller: Controller | None, started: "asyncio.Future[None] | None") -> None:
+        self._runs = asyncio.create_task(self._supervise(controller, started), name=f"container {self.id}")
+        self._runs.add_done_callback(lambda _: self._changes.notify())
+
     async def _supervise(self, controller: Controller | None, started: "asyncio.Future[None] | None") -> None:
         """Run it again and again, as the restart policy says."""
         pause = _FIRST_PAUSE
@@ -285,6 +356,10 @@ class StandaloneContainer:
                 except TimeoutError:
                     pause = min(2 * pause, _LONGEST_PAUSE)
                     self.record.restarts += 1
+        except FailedPrecondition as error:
+            if started is not None and not started.done():
+                started.set_exception(error)
+            _log.warning("cannot start a container", container=self.id, reason=str(error))
         except Exception as error:  # noqa: BLE001 - one container's trouble is not the others'
             if started is not None and not started.done():
                 started.set_exception(FailedPrecondition(str(error)))
@@ -292,8 +367,7 @@ class StandaloneContainer:
         finally:
             if started is not None and not started.done():
                 started.set_exception(Unavailable("this node's worker stops: try again"))
-            asyncio.get_running_loop().call_soon(self._changes.notify)
-        if self.record.auto_remove:
+        if self.record.auto_remove and not self._starts_again:
             with suppress(ContainerError, FlotaError):
                 await self._remove_all(with_volumes=True)
 
@@ -335,8 +409,10 @@ class StandaloneContainer:
             priorities = self.record.gateway_priorities
             for wanted in task.spec.networks:
                 task.networks.append(attachment(wanted, priorities.get(wanted.target, 0)))
+            self.neighbours.add_links(task)
+        options = self.neighbours.options() if found is None and status is None else None
         prepared = self.record.prepared if found is not None and self.record.HasField("prepared") else None
-        parts = replace(self._parts, keeps_input=not self._has_one_client())
+        parts = replace(self._parts, keeps_input=not self._has_one_client(), options=options)
         return Controller(task, parts, self._observed, status=status, prepared=prepared, found=found)
 
     def _has_one_client(self) -> bool:
@@ -397,6 +473,14 @@ class StandaloneContainer:
         if signal_name and controller.prepared is not None:
             controller.prepared.stop_signal = signal_name
         controller.assign(task)
+
+    async def _until_cleaned_up(self) -> None:
+        """If it has ended for good: until nothing of that run is left, so that it can be started or removed."""
+        if self._has_ended_for_good():
+            await self._until_idle()
+
+    def _has_ended_for_good(self) -> bool:
+        return self._controller is not None and is_over(self._controller.status.state) and self._is_finished()
 
     async def _until_idle(self) -> None:
         """Until its runs are over."""

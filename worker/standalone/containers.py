@@ -9,6 +9,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any
 
+from flota.base.background import cancel
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
 from flota.v1.containers_pb2 import PlainContainer
 from flota.v1.made_up_names import made_up_name
@@ -49,7 +50,7 @@ class Containers:
         self._random = SystemRandom()
         self._containers: dict[str, StandaloneContainer] = {}
         self._history = history
-        self._record_event = history.record
+        self._relinking: set[asyncio.Task[None]] = set()
 
     @property
     def ids(self) -> set[str]:
@@ -76,6 +77,7 @@ class Containers:
     async def stop(self) -> None:
         """The worker stops: look after them no longer. They run on."""
         await asyncio.gather(*(container.leave() for container in self._containers.values()))
+        await cancel(*self._relinking)
 
     def shut_down(self) -> list[Coroutine[Any, Any, bool]]:
         """The machine shuts down: what ends each one that runs, until `cancel_shutdown` or the next boot."""
@@ -194,7 +196,7 @@ class Containers:
 
     def _add(self, record: PlainContainer) -> StandaloneContainer:
         container = StandaloneContainer(
-            record, self._parts, self.bridges, self._records, self._record_event, self._remove
+            record, self._parts, self.bridges, self._records, self._record_event, self._remove, self._task_of
         )
         self._containers[container.id] = container
         return container
@@ -212,6 +214,23 @@ class Containers:
                 await anonymous_volumes.remove(volumes, self._containers[container_id].record.task)
         self._parts.images.release(container_id)
         del self._containers[container_id]
+
+    def _task_of(self, container_id: str) -> Task | None:
+        container = self._containers.get(container_id)
+        return container.record.task if container is not None else None
+
+    def _record_event(self, action: str, record: PlainContainer) -> None:
+        self._history.record(action, record)
+        for other in self._containers.values() if action == "start" else ():
+            if any(link.container_id == record.task.id for link in other.record.links):
+                work = asyncio.create_task(other.neighbours.follow(record.task.id), name=f"container {other.id}: links")
+                self._relinking.add(work)
+                work.add_done_callback(self._relinking.discard)
+
+    async def links_settled(self) -> None:
+        """Wait until links lead to the containers that have started so far."""
+        if self._relinking:
+            await asyncio.wait(self._relinking)
 
     def _record_network_event(self, container_id: str, action: str, network: Network) -> None:
         if (container := self._containers.get(container_id)) is not None:

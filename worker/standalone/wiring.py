@@ -288,5 +288,9 @@ def add_own_alias(task: Task, wanted: NetworkAttachmentConfig) -> None:
 def attachment(wanted: NetworkAttachmentConfig, priority: int) -> NetworkAttachment:
     """What is asked of a network for a container."""
     return NetworkAttachment(
-        network_id=wanted.target, addresses=wanted.addresses, aliases=wanted.aliases, gateway_priority=priority
+        network_id=wanted.target,
+        addresses=wanted.addresses,
+        aliases=wanted.aliases,
+        links=wanted.links,
+        gateway_priority=priority,
     )

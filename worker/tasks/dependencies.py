@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from flota.overlay import Sandbox
+from flota.v1.containers_pb2 import HostOptions
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker.images.config import ImageConfig
@@ -111,6 +112,8 @@ class TaskDependencies:
     again: bool = False
     # Whether a program's input stays open when an attached client leaves.
     keeps_input: bool = False
+    # Of a container without a service.
+    options: HostOptions | None = None
     # Whether the managers will deal with a crashed task, or none answers within so many seconds (worker/autonomy.py).
     managers_take_over: Callable[[str, TaskStatus, float], Awaitable[bool]] = _never_restarted_here
     endings: Endings = field(default_factory=Endings)

@@ -64,6 +64,7 @@ async def prepare(task: Task, parts: TaskDependencies) -> PreparedTask:
             parts.again,
             {name: one.layers for name, one in mounted.items()},
             parts.keeps_input,
+            parts.options,
         )
     )
     return prepared

@@ -29,7 +29,8 @@ def expanded(task: Task, node: NodeFacts) -> Task:
         # As in Docker: the beginning of the container's id, or the node's hostname on the network host.
         on_host = container.uts == "host" or any(attachment.network_id == HOST for attachment in task.networks)
         container.hostname = node.hostname if on_host else container_id(task.id)[:12]
-    if not _has_templates(container):
+    # In a container without a service {{…}} is text, often another program's template.
+    if not task.service_id or not _has_templates(container):
         return result
     data = template_data(task, node)
     container.hostname = _render("hostname", container.hostname, data)

@@ -7,11 +7,14 @@ from typing import Any
 
 import click
 
+from flota.cli.content import read_content
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.options import result_format_option
 from flota.cli.session import Session, talks
 from flota.cli.swarm_options import address_options, checked_address, cluster_options, set_cluster_spec, unlock_words
+
+_LARGEST_PEM = 1 << 20
 
 
 @click.command(
@@ -38,6 +41,8 @@ from flota.cli.swarm_options import address_options, checked_address, cluster_op
 @click.option(
     "--force-new-cluster", is_flag=True, help="Start a new swarm of this manager alone, with the state on its disk."
 )
+@click.option("--ca-cert", metavar="FILE", help="Root certificate, PEM (default: generated).")
+@click.option("--ca-key", metavar="FILE", help="Its private key, PEM: ECDSA or RSA, unencrypted.")
 @result_format_option
 @talks
 async def init(session: Session, /, form: str | None, **flags: Any) -> None:
@@ -57,6 +62,9 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         force_new_cluster=flags["force_new_cluster"],
     )
     set_cluster_spec(request.spec, flags)
+    if flags["ca_cert"]:
+        request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
+        request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)
     answer = await session.local.Init(request)
     if form:
         from flota.cli.output.objects import print_object
@@ -76,6 +84,8 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
 
 
 def _check(flags: dict[str, Any]) -> None:
+    if bool(flags["ca_cert"]) != bool(flags["ca_key"]):
+        raise BadFlag("--ca-cert and --ca-key must be given together")
     port, length = flags["data_path_port"], flags["default_addr_pool_mask_length"]
     if port and not 1024 <= port <= 49151:
         raise BadFlag(f"invalid --data-path-port {port}: 1024 to 49151 is needed, or 0 for 4789")

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import codecs
+import re
 from collections.abc import AsyncIterator
 
+import grpc.aio
 from aiohttp import web
 
 from flota.gateway import selection
@@ -26,6 +28,7 @@ from flota.v1.local_pb2 import (
     PruneBuildCacheRequest,
 )
 
+_FAILED_RUN = re.compile(r"line \d+: RUN (.*): exit status (\d+)$")
 _CHUNK = 256 << 10
 
 
@@ -59,10 +62,22 @@ async def build(call: Call) -> web.StreamResponse:
                         await out.line(line)
                 elif not quiet and (text := decoder.decode(told.output)):
                     await out.line({"stream": text})
-                told = await anext(messages, None)
+                told = await _next(messages)
         return out.response
     finally:
         going.cancel()
+
+
+async def _next(messages: AsyncIterator[BuildImageMessage]) -> BuildImageMessage | None:
+    """A failed RUN is also reported in the words of Docker's classic builder, which clients match on."""
+    try:
+        return await anext(messages, None)
+    except grpc.aio.AioRpcError as error:
+        if (run := _FAILED_RUN.search(error.details() or "")) is None:
+            raise
+        command = run[1] if run[1].startswith("[") else f"/bin/sh -c {run[1]}"
+        said = f"The command '{command}' returned a non-zero code: {run[2]}"
+        raise FailedPrecondition(f"{error.details()}\n{said}") from None
 
 
 async def _of_session(call: Call, options: BuildImageRequest.Options) -> web.StreamResponse:

@@ -21,7 +21,7 @@ from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.selection import Container
 from flota.gateway.streams import Streaming
 from flota.gateway.translation import container
-from flota.gateway.translation.container_inspected import inspected
+from flota.gateway.translation.container_inspected import inspected, with_links, without_own_alias
 from flota.rpc.errors import InvalidArgument, NotFound
 from flota.v1.containers_pb2 import (
     ContainerLogsRequest,
@@ -41,6 +41,8 @@ _BLANK = Container(container.Local(Task()))
 # Those that `docker ps` lists.
 _ALIVE = ("running", "paused", "restarting")
 _GRACE = 10
+# Seconds between the end of a task's program and its report.
+_ENDING = 2.0
 # `docker stop -t -1`: as long as it takes.
 _FOR_EVER = 10 * 365 * 86400
 # Seconds for which the exit status of an auto-removed container is kept: some clients (dockerode, scripts) wait for a
@@ -112,11 +114,14 @@ async def _is_based_on(call: Call, image_id: str, ancestors: list[str]) -> bool:
 
 async def inspect(call: Call) -> web.StreamResponse:
     """One of them."""
-    local = await local_containers.find(call, call.name())
+    there = await local_containers.all_of(call)
+    local = local_containers.pick(there, call.name())
     image = await local_containers.image_of(call, local)
     places = await _places(call)
     sizes = (await local_containers.sizes(call))(local) if call.flag("size") else {}
-    return answer(inspected(local, await local_containers.networks(call), image, places) | sizes)
+    shown = inspected(local, await local_containers.networks(call), image, places) | sizes
+    shown = with_links(shown, local, {one.task.id: task_name(one.task) for one in there})
+    return answer(without_own_alias(shown) if call.version >= (1, 45) else shown)
 
 
 async def _places(call: Call) -> dict[str, str]:
@@ -152,7 +157,13 @@ async def top(call: Call) -> web.StreamResponse:
 async def kill(call: Call) -> web.StreamResponse:
     """Send a signal to its main process. If that ends it, its service, if any, replaces it."""
     task = await _running(call)
-    await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=call.query("signal")))
+    try:
+        await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=call.query("signal")))
+    except grpc.aio.AioRpcError as error:
+        # It has ended meanwhile: clients know that by the status.
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            raise HttpFailure(409, error.details() or "") from None
+        raise
     return nothing(204)
 
 
@@ -180,11 +191,20 @@ async def _stop_task(call: Call, task: Task) -> web.StreamResponse:
     spec = task.spec.container
     first = call.query("signal") or spec.stop_signal or "TERM"
     grace = call.number("t") if call.query("t") else (spec.stop_grace_period.seconds or _GRACE)
-    await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=first))
+    await _signal_task(call, task, first)
     if not await local_containers.ended(call, task.id, None if grace < 0 else grace):
-        await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal="KILL"))
+        await _signal_task(call, task, "KILL")
         await local_containers.ended(call, task.id)
     return nothing(204)
+
+
+async def _signal_task(call: Call, task: Task, signal: str) -> None:
+    """No error if it has ended meanwhile."""
+    try:
+        await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal=signal))
+    except grpc.aio.AioRpcError:
+        if not await local_containers.ended(call, task.id, _ENDING):
+            raise
 
 
 async def pause(call: Call) -> web.StreamResponse:
@@ -243,7 +263,7 @@ async def wait(call: Call) -> web.StreamResponse:
 async def remove(call: Call) -> web.StreamResponse:
     """Remove it; a running one only with force.
 
-    A task's is then replaced by its service; one that has ended is removed with its task.
+    A task's is then replaced by its service, and its log stays for `service logs`.
     """
     if call.flag("link"):
         # `docker rm --link web` must never remove the container itself.
@@ -259,9 +279,6 @@ async def remove(call: Call) -> web.StreamResponse:
                 f'cannot remove container "/{task_name(task)}": container is {state}: {first} the container before '
                 "removing or force remove",
             )
-        await call.backend.containers.RemoveContainer(
-            RemoveContainerRequest(id=task.id, force=force, volumes=call.flag("v"))
-        )
     elif not is_terminal(task):
         if not force:
             raise HttpFailure(
@@ -269,8 +286,18 @@ async def remove(call: Call) -> web.StreamResponse:
                 f'cannot remove container "/{task_name(task)}": container is running: it belongs to service '
                 f"{task.service_annotations.name}, remove that one, or kill the container with force",
             )
-        await call.backend.containers.SignalContainer(SignalTaskRequest(task=task.id, signal="KILL"))
+        await _signal_task(call, task, "KILL")
         await local_containers.ended(call, task.id)
+    try:
+        await call.backend.containers.RemoveContainer(
+            RemoveContainerRequest(id=task.id, force=force, volumes=call.flag("v"))
+        )
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.FAILED_PRECONDITION:
+            raise HttpFailure(409, error.details() or "") from None
+        # The managers may have removed the task meanwhile.
+        if local.plain is not None or error.code() != grpc.StatusCode.NOT_FOUND:
+            raise
     return nothing(204)
 
 

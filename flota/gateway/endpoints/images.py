@@ -228,8 +228,12 @@ async def load(call: Call) -> web.StreamResponse:
         async for data in call.request.content.iter_chunked(_CHUNK):
             yield LoadImageRequest(data=data)
 
-    loaded = await call.backend.agent.LoadImage(parts())
+    loading = call.backend.agent.LoadImage(parts())
+    # As in Docker, a damaged archive is an error in the stream; a refusal has its own status.
+    if await loading.code() not in (grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT):
+        await loading
     async with Streaming(call, "application/json", told=True) as out:
+        loaded = await loading
         # An image with several names is several times in some archives.
         for line in dict.fromkeys(line for image in loaded.images for line in shapes.loaded(image)):
             await out.line({"stream": line})

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
 from aiohttp import web
 
 from flota.gateway import selection
 from flota.gateway.http import Call, Route, answer, nothing
-from flota.gateway.translation import requests
+from flota.gateway.translation import as_given, requests
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.docker_api import responses
 from flota.specs.docker_json import keep_ours
@@ -18,12 +19,14 @@ from flota.v1.control_pb2 import (
     CreateServiceRequest,
     GetClusterRequest,
     GetServiceRequest,
+    ListNetworksRequest,
     ListServicesRequest,
     ListServicesResponse,
     ListServiceStatusesRequest,
     RemoveServiceRequest,
     UpdateServiceRequest,
 )
+from flota.v1.network_options import DEFAULT_NETWORK
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Version
@@ -45,9 +48,9 @@ async def ls(call: Call) -> web.StreamResponse:
         statuses = {each.service_id: each for each in counted.statuses}
     else:
         answered = await control.ListServices(ListServicesRequest())
-    found = []
+    found, network = [], await _default_network(call, answered.services)
     for service in selection.select(selection.SERVICES, wanted, answered.services, Service()):
-        shape = responses.service(service)
+        shape = _shown(service, network, defaults=False)
         if service.id in statuses:
             shape["ServiceStatus"] = responses.service_status(statuses[service.id])
             if service.spec.HasField("replicated_job"):
@@ -58,9 +61,31 @@ async def ls(call: Call) -> web.StreamResponse:
 
 
 async def inspect(call: Call) -> web.StreamResponse:
-    """One service by id or name. Stored specs have their defaults, so insertDefaults changes nothing."""
+    """One service by id or name."""
     request = GetServiceRequest(service_id=call.name())
-    return answer(responses.service((await call.backend.control.GetService(request)).service))
+    found = await call.backend.control.GetService(request)
+    defaults = call.flag("insertDefaults")
+    network = "" if defaults else await _default_network(call, [found.service])
+    return answer(_shown(found.service, network, defaults=defaults))
+
+
+async def _default_network(call: Call, services: Iterable[Service]) -> str:
+    """The id of the default network, unless this client is to see it in specs that named none.
+
+    The `docker` command sees it: it writes back what it read, so `--network-add` would take a service off that network.
+    """
+    is_command = call.request.headers.get("User-Agent", "").startswith("Docker-Client/")
+    if is_command or not any(service.as_given for service in services):
+        return ""
+    networks = (await call.backend.control.ListNetworks(ListNetworksRequest())).networks
+    return next((one.id for one in networks if one.spec.annotations.name == DEFAULT_NETWORK), "")
+
+
+def _shown(service: Service, default_network: str, *, defaults: bool) -> as_given.Json:
+    shape = responses.service(service)
+    for key in shape.keys() & {"Spec", "PreviousSpec"}:
+        as_given.restore(shape[key], service.as_given, defaults=defaults, default_network=default_network)
+    return shape
 
 
 async def create(call: Call) -> web.StreamResponse:
@@ -69,7 +94,7 @@ async def create(call: Call) -> web.StreamResponse:
     spec = requests.service_spec(given)
     warnings = [] if given.has("Routes") else await _follow_labels(call, spec, ServiceSpec())
     spec.task.container.registry_auth = call.registry_auth()
-    made = await call.backend.control.CreateService(CreateServiceRequest(spec=spec))
+    made = await call.backend.control.CreateService(CreateServiceRequest(spec=spec, as_given=as_given.remember(given)))
     warnings += call.backend.image_warnings.take(spec.task.container.image)
     return answer({"ID": made.service.id, "Warnings": [*warnings, *made.warnings] or None}, 201)
 
@@ -88,6 +113,8 @@ async def update(call: Call) -> web.StreamResponse:
         request.spec.CopyFrom(requests.service_spec(given))
         stored = await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))
         keep_ours(given, request.spec, stored.service.spec)
+        requests.set_apparmor(given.part("TaskTemplate").part("ContainerSpec"), request.spec.task.container)
+        request.as_given = as_given.remember(given)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
             warnings = await _follow_labels(call, request.spec, stored.service.spec)
         request.spec.task.container.registry_auth = call.registry_auth()

@@ -17,7 +17,14 @@ from flota.gateway.http import Call, Route, answer, nothing
 from flota.gateway.selection import Container
 from flota.gateway.translation import container
 from flota.gateway.translation.machine import is_manager
-from flota.gateway.translation.standalone import attachment, gateway_priority, network_mode, plain_container, update_of
+from flota.gateway.translation.standalone import (
+    attachment,
+    gateway_priority,
+    links,
+    network_mode,
+    plain_container,
+    update_of,
+)
 from flota.gateway.translation.standalone_mounts import lenders
 from flota.rpc.errors import InvalidArgument, NotFound, Unsupported
 from flota.specs.docker_api import responses
@@ -28,13 +35,14 @@ from flota.v1.containers_pb2 import (
     RemoveContainerRequest,
     RenameContainerRequest,
     StartContainerRequest,
+    UpdateContainerRequest,
 )
 from flota.v1.control_pb2 import GetNetworkRequest
+from flota.v1.links import parse_link
 from flota.v1.local_pb2 import InfoRequest, InspectImageRequest
-from flota.v1.network_options import BINDING_OPTION, SHARED
+from flota.v1.network_options import BINDING_OPTION, BRIDGE, HOST, NONE, SHARED
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.platforms import normal_architecture
-from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import NetworkAttachmentConfig
 
 # Answered with 403, as by Docker.
@@ -72,8 +80,13 @@ async def create(call: Call) -> web.StreamResponse:
         await resolve(call, network)
         if name in wanted.gateway_priorities:
             wanted.gateway_priorities[network.target] = wanted.gateway_priorities.pop(name)
-    for link in given.part("HostConfig").texts("Links"):
-        wanted.task.spec.container.hosts.append(await _linked(call, link, wanted))
+    for link in links(given.part("HostConfig")):
+        await _link(call, link, wanted)
+    if wanted.options.pid_namespace_of:
+        other_one = await _lender(call, wanted.options.pid_namespace_of)
+        if other_one.plain is None:
+            raise Unsupported("the PID namespace of a service's task cannot be joined: its service replaces it")
+        wanted.options.pid_namespace_of = other_one.task.id
     made = await call.backend.containers.CreateContainer(CreateContainerRequest(container=wanted))
     return answer({"Id": made.container.task.id, "Warnings": []}, 201)
 
@@ -102,18 +115,22 @@ def _check_platform(name: str, image: dict[str, Any], wanted: str) -> None:
         )
 
 
-async def _linked(call: Call, link: str, wanted: PlainContainer) -> str:
-    """NAME[:ALIAS] as a line of /etc/hosts: the linked container's address as it is now, on a network of both."""
-    name, _, alias = link.partition(":")
-    local = await _lender(call, name)
-    alias = alias.rpartition("/")[2] or task_name(local.task)
-    if container.status(local) not in ("running", "paused"):
-        raise HttpFailure(400, f"Cannot link to a non running container: /{name} AS {alias}")
-    common = {network.target for network in wanted.task.spec.networks}
-    for place in local.task.networks:
-        if place.network_id in common and place.addresses:
-            return f"{place.addresses[0].partition('/')[0]} {alias} {task_name(local.task)}"
-    raise HttpFailure(400, f"Cannot link to /{name} AS {alias}: they are on no network together")
+async def _link(call: Call, text: str, wanted: PlainContainer) -> None:
+    """One of HostConfig.Links: a legacy link on the network `bridge`, elsewhere a name in DNS."""
+    name, alias = parse_link(text)
+    first = wanted.task.spec.networks[0]
+    if first.target in (HOST, NONE):
+        raise InvalidArgument(f"conflicting options: {first.target} type networking can't be used with links")
+    if first.target != BRIDGE:
+        for network in wanted.task.spec.networks:
+            if (name, alias) not in map(parse_link, network.links):
+                network.links.append(f"{name}:{alias}")
+        return
+    [other] = await local_containers.with_images(call, [await _lender(call, name)])
+    if other.plain is None or not any(each.target == BRIDGE for each in other.task.spec.networks):
+        raise HttpFailure(400, f"Cannot link to /{name}, as it does not belong to the default network")
+    if alias not in (link.alias for link in wanted.links):
+        wanted.links.add(container_id=other.task.id, alias=alias, ports=other.exposed)
 
 
 async def _image(call: Call, name: str) -> dict[str, Any]:
@@ -207,6 +224,15 @@ async def update(call: Call) -> web.StreamResponse:
     return answer({"Warnings": []})
 
 
+async def unlink(call: Call) -> web.StreamResponse:
+    """Remove a legacy link: `docker rm --link CONTAINER/ALIAS`."""
+    if not call.flag("link"):
+        raise NotFound(f"No such container: {call.name()}/{call.name('alias')}")
+    plain = await local_containers.find_plain(call, "unlink")
+    await call.backend.containers.UpdateContainer(UpdateContainerRequest(id=plain.task.id, unlink=call.name("alias")))
+    return nothing(204)
+
+
 async def connect(call: Call) -> web.StreamResponse:
     """Connect it to a network: at once if it runs, else at its next start."""
     given = await call.body()
@@ -293,4 +319,5 @@ ROUTES: list[Route] = [
     ("POST", "/containers/{id}/restart", restart),
     ("POST", "/containers/{id}/rename", rename),
     ("POST", "/containers/{id}/update", update),
+    ("DELETE", "/containers/{id}/{alias}", unlink),
 ]

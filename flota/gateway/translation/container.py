@@ -195,8 +195,8 @@ def endpoints(task: Task, networks: Mapping[str, Network]) -> Json:
         gateways = [config.gateway for config in known.ipam] if known is not None else []
         found[known.spec.annotations.name if known is not None else each.target or each.network_id] = {
             "IPAMConfig": {f"IPv{version}Address": own for version in (4, 6) if (own := _first(asked, version))},
-            "Links": None,
-            "DriverOpts": None,
+            "Links": (wanted is not None and list(wanted.links)) or None,
+            "DriverOpts": (wanted is not None and dict(wanted.driver_options)) or None,
             "GwPriority": each.gateway_priority,
             "NetworkID": each.network_id,
             "EndpointID": endpoint_id(task.id, each.network_id) if each.addresses else "",
@@ -208,6 +208,7 @@ def endpoints(task: Task, networks: Mapping[str, Network]) -> Json:
             "GlobalIPv6PrefixLen": int(length6 or 0),
             "MacAddress": mac_on(known, each.addresses[0]) if each.addresses else "",
             "Aliases": list(each.aliases),
+            "DNSNames": list(dict.fromkeys([task_name(task), *each.aliases])) if each.addresses else None,
         }
     return found
 

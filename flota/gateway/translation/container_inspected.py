@@ -11,6 +11,7 @@ from flota.gateway.translation.container import (
     endpoints,
     health,
     mounts,
+    network_mode,
     only_exposed,
     program,
     status,
@@ -33,7 +34,7 @@ def inspected(local: Local, networks: Mapping[str, Network], image: Json, places
     """
     task, plain = local.task, local.plain
     state = status(local)
-    config = _config(task, image) | config_as_asked(plain)
+    config = _as_asked(local, image)
     words = [*(config["Entrypoint"] or ()), *(config["Cmd"] or ())]
     on = endpoints(task, networks)
     return {
@@ -69,6 +70,25 @@ def inspected(local: Local, networks: Mapping[str, Network], image: Json, places
             **_on_bridge(on.get(BRIDGE)),
         },
     }
+
+
+def with_links(shown: Json, local: Local, names: Mapping[str, str]) -> Json:
+    """`shown` with the legacy links that it has now; `names` are those of the node's containers, by id."""
+    plain, own = local.plain, task_name(local.task)
+    # Earlier releases made them lines of /etc/hosts, and kept only the request.
+    if plain is not None and (
+        plain.links or (network_mode(local.task) == BRIDGE and not plain.task.spec.container.hosts)
+    ):
+        there = [link for link in plain.links if link.container_id in names]
+        shown["HostConfig"]["Links"] = [f"/{names[link.container_id]}:/{own}/{link.alias}" for link in there] or None
+    return shown
+
+
+def without_own_alias(shown: Json) -> Json:
+    """Since API 1.45 the container's short id is among its DNSNames only."""
+    for endpoint in shown["NetworkSettings"]["Networks"].values():
+        endpoint["Aliases"] = [alias for alias in endpoint["Aliases"] if alias != shown["Id"][:12]] or None
+    return shown
 
 
 def _on_bridge(endpoint: Json | None) -> Json:
@@ -114,6 +134,13 @@ def _state(local: Local, state: str) -> Json:
     return described
 
 
+def _as_asked(local: Local, image: Json) -> Json:
+    """Config; the ports and volumes of the request are added to the image's."""
+    config, asked = _config(local.task, image), config_as_asked(local.plain)
+    both = {name: (config[name] or {}) | asked[name] for name in ("ExposedPorts", "Volumes") if name in asked}
+    return config | asked | both
+
+
 def _config(task: Task, image: Json) -> Json:
     """The process: the spec's settings, else the image's."""
     spec = task.spec.container
@@ -144,7 +171,7 @@ def _config(task: Task, image: Json) -> Json:
 
 def image_config(local: Local, image: Json) -> Json:
     """The configuration for an image committed from the container."""
-    config = _config(local.task, image) | config_as_asked(local.plain)
+    config = _as_asked(local, image)
     named = ("User", "ExposedPorts", "Env", "Cmd", "Entrypoint", "Volumes", "WorkingDir", "Labels", "StopSignal")
     return {name: config[name] for name in named if config[name]} | (
         {"Healthcheck": image["Healthcheck"]} if image.get("Healthcheck") else {}

@@ -12,10 +12,12 @@ from typing import Any
 
 from flota.gateway.translation.container import Local, network_mode, program
 from flota.gateway.translation.fields import Fields
+from flota.gateway.translation.host_options import THROTTLES
 from flota.specs.docker_api.values import word
 from flota.specs.docker_json import shown_host_config
 from flota.specs.syntax.security_options import written
 from flota.v1.containers_pb2 import PlainContainer
+from flota.v1.host_lines import DOMAIN
 from flota.v1.masked_paths import MASKED, READ_ONLY
 from flota.v1.network_options import SHARED
 from flota.v1.objects_pb2 import Task
@@ -58,7 +60,8 @@ _USUAL: Mapping[str, Any] = {
     "UTSMode": "",
     "UsernsMode": "",
     "ShmSize": _SHM_BYTES,
-    "Runtime": "crun",
+    # Docker's name for the default runtime, whichever program that is.
+    "Runtime": "runc",
     "Isolation": "",
     "CpuShares": 0,
     "Memory": 0,
@@ -114,6 +117,13 @@ _AS_ASKED: Mapping[str, type] = {
     "ExtraHosts": list,
     "Annotations": dict,
     "DeviceRequests": list,
+    "DeviceCgroupRules": list,
+    "Devices": list,
+    "SecurityOpt": list,
+    "CgroupnsMode": str,
+    "IpcMode": str,
+    "VolumeDriver": str,
+    **dict.fromkeys(THROTTLES, list),
 }
 _CONFIG_AS_ASKED: Mapping[str, type] = {
     "Domainname": str,
@@ -121,8 +131,10 @@ _CONFIG_AS_ASKED: Mapping[str, type] = {
     "AttachStdout": bool,
     "AttachStderr": bool,
     "StdinOnce": bool,
-    "StopTimeout": int,
     "ExposedPorts": dict,
+    "Volumes": dict,
+    "NetworkDisabled": bool,
+    "Shell": list,
 }
 
 
@@ -136,6 +148,12 @@ def asked_to_remember(given: Fields, host: Fields, bare: Sequence[str] | None = 
         "Config": _kept(given, _CONFIG_AS_ASKED) | program,
         "HostConfig": _kept(host, _AS_ASKED),
     }
+    if host.has("Init"):
+        kept["HostConfig"]["Init"] = host.flag("Init")
+    if given.has("StopTimeout"):
+        kept["Config"]["StopTimeout"] = given.number("StopTimeout")
+    if given.has("Healthcheck") and given.texts("Shell"):
+        kept["Config"]["Healthcheck"] = given.raw("Healthcheck")
     return json.dumps(kept, separators=(",", ":")).encode() if any(kept.values()) else b""
 
 
@@ -167,12 +185,20 @@ def host_config(task: Task, plain: PlainContainer | None) -> Json:
     """HostConfig of a task or a standalone container."""
     spec, resources = task.spec.container, task.spec.resources
     limits = resources.limits
-    shown = dict(_USUAL) | _by_its_spec(task) | _asked(plain, "HostConfig")
+    shown = dict(_USUAL) | _by_its_spec(task)
+    if plain is not None and plain.asked:
+        # The spec also has what came by Mounts, VolumesFrom, PublishAllPorts and Domainname.
+        shown |= {name: _USUAL[name] for name in ("Binds", "PortBindings")}
+        if "Domainname" in config_as_asked(plain):
+            shown["Sysctls"] = {name: value for name, value in spec.sysctls.items() if name != DOMAIN} or None
+    shown |= _asked(plain, "HostConfig")
     if spec.privileged:
         shown |= {"MaskedPaths": None, "ReadonlyPaths": None}
     if (mode := network_mode(task)).startswith(SHARED):
         # As in Docker: by the other container's id, whatever it is called.
         shown["NetworkMode"] = mode
+    if plain is not None and plain.options.pid_namespace_of:
+        shown["PidMode"] = SHARED + plain.options.pid_namespace_of
     period, quota = shown["CpuPeriod"], shown["CpuQuota"]
     return shown | {
         "RestartPolicy": _restart_policy(plain),

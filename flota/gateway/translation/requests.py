@@ -16,6 +16,7 @@ from flota.gateway.translation.fields import UINT32, UINT64, Fields
 from flota.gateway.translation.routes import asked_acme
 from flota.gateway.translation.unsupported import refuse_of_network
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs.docker_api.responses import ELECTION_TICK, HEARTBEAT_TICK
 from flota.specs.docker_json import from_json
 from flota.specs.syntax.units import duration_message
 from flota.v1 import specs_pb2 as specs
@@ -38,14 +39,22 @@ def service_spec(given: Fields) -> specs.ServiceSpec:
     from_json(given, spec)
     spec.annotations.SetInParent()
     spec.task.container.SetInParent()
-    if task.part("ContainerSpec").part("Privileges").part("AppArmor").text("Mode") == "disabled":
-        spec.task.container.apparmor = "unconfined"
+    set_apparmor(task.part("ContainerSpec"), spec.task.container)
     if not spec.task.networks:
         # Old clients send them here.
         for each in given.parts("Networks"):
             from_json(each, spec.task.networks.add())
     _mode(given.part("Mode"), spec)
     return spec
+
+
+def set_apparmor(given: Fields, container: specs.ContainerSpec) -> None:
+    """Docker's two modes; `default` also confines a service that was unconfined."""
+    mode = given.part("Privileges").part("AppArmor").text("Mode")
+    if mode == "disabled":
+        container.apparmor = "unconfined"
+    elif mode == "default" and container.apparmor == "unconfined":
+        container.apparmor = ""
 
 
 def named(given: Fields) -> types.Annotations:
@@ -136,6 +145,7 @@ def network_spec(given: Fields) -> specs.NetworkSpec:
         internal=given.flag("Internal"),
         attachable=given.flag("Attachable"),
         ingress=given.flag("Ingress"),
+        ipam_options=ipam.labels("Options"),
         ipam=[
             types.IpamConfig(
                 subnet=each.text("Subnet"),
@@ -165,6 +175,10 @@ def cluster_spec(given: Fields) -> specs.ClusterSpec:
         keep_old_snapshots=raft.number("KeepOldSnapshots", UINT64),
         log_entries_for_slow_followers=raft.number("LogEntriesForSlowFollowers", UINT64),
     )
+    if (tick := raft.number("ElectionTick", UINT32)) != ELECTION_TICK:
+        asked.election_tick = tick
+    if (tick := raft.number("HeartbeatTick", UINT32)) != HEARTBEAT_TICK:
+        asked.heartbeat_tick = tick
     if lease := raft.number("ReadLease", UINT64):
         asked.read_lease.CopyFrom(duration_message(lease))
     _set(spec.raft, asked)

@@ -7,6 +7,7 @@ nothing, and refused otherwise.
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any
@@ -16,21 +17,26 @@ from flota.gateway.translation.container_inspected import environment
 from flota.gateway.translation.containers import health_config
 from flota.gateway.translation.fields import INT32, Fields
 from flota.gateway.translation.host_config import asked_to_remember
+from flota.gateway.translation.host_options import host_options
 from flota.gateway.translation.standalone_mounts import Lent, mounts
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.docker_json import read_host_config
-from flota.specs.errors import SpecError
+from flota.specs.errors import BadValue, SpecError
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.rules.container import check_signal
 from flota.specs.syntax.devices import GPU
+from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.security_options import security_options
+from flota.v1 import log_drivers
 from flota.v1.containers_pb2 import PlainContainer, UpdateContainerRequest
 from flota.v1.host_lines import DOMAIN
+from flota.v1.links import parse_link
 from flota.v1.network_options import BRIDGE, SHARED
 from flota.v1.specs_pb2 import ContainerSpec, ServiceSpec, TaskSpec
 from flota.v1.types_pb2 import (
     Driver,
     GenericResource,
+    Mount,
     NetworkAttachmentConfig,
     PortConfig,
     RestartPolicy,
@@ -38,6 +44,7 @@ from flota.v1.types_pb2 import (
 
 _SECOND = 1_000_000_000
 _CPU_PERIOD = 100_000
+_LINKED_NAME = re.compile(r"[\w.-]+")
 # Any of these capabilities selects GPUs by files of the Container Device Interface.
 _DEVICE_DRIVERS = ("", "nvidia", "amd", "cdi")
 # The kernel's limits.
@@ -67,6 +74,13 @@ def plain_container(
     task = made.task
     task.service_annotations.name = name.removeprefix("/")
     task.spec.CopyFrom(_task_spec(given, host, image, lent))
+    if (options := host_options(host)).ByteSize():
+        made.options.CopyFrom(options)
+    if options.pid_namespace_of:
+        task.spec.container.pid = ""
+    driver = host.text("VolumeDriver")
+    if driver not in ("", "local") and any(each.type == Mount.TYPE_VOLUME for each in task.spec.container.mounts):
+        raise Unsupported(f"invalid {host.at('VolumeDriver')} {driver!r}: the only volume driver is local")
     task.assigned_generic.extend(_device_requests(host))
     task.log_driver.CopyFrom(_log_driver(host.part("LogConfig")))
     made.unless_stopped = host.part("RestartPolicy").text("Name") == "unless-stopped"
@@ -134,7 +148,7 @@ def _task_spec(given: Fields, host: Fields, image: Mapping[str, Any], lent: Lent
     spec.resources.memory_swap_bytes = host.number("MemorySwap")
     spec.resources.cpu_shares = host.number("CpuShares", _SHARES)
     spec.resources.cpuset_cpus, spec.resources.cpuset_mems = host.text("CpusetCpus"), host.text("CpusetMems")
-    if host.number("MemorySwappiness") not in (-1, 0):
+    if host.has("MemorySwappiness") and host.number("MemorySwappiness", range(-1, 101)) != -1:
         spec.resources.memory_swappiness = host.number("MemorySwappiness")
     return spec
 
@@ -226,10 +240,10 @@ def _words(given: Fields, name: str) -> list[str]:
 
 def _host_line(text: str) -> str:
     """NAME:ADDRESS or NAME=ADDRESS as a line of /etc/hosts."""
-    name, separator, address = text.partition("=" if "=" in text else ":")
-    if not separator or not name or not address:
-        raise InvalidArgument.of("HostConfig.ExtraHosts", text, "NAME:ADDRESS is needed")
-    return f"{address.strip('[]')} {name}"
+    try:
+        return parse_host(text)
+    except BadValue as error:
+        raise InvalidArgument(error.of("HostConfig.ExtraHosts")) from None
 
 
 def _restart(given: Fields) -> RestartPolicy:
@@ -254,7 +268,10 @@ def _restart(given: Fields) -> RestartPolicy:
 
 
 def _log_driver(given: Fields) -> Driver:
-    return Driver(name=given.text("Type"), options=given.labels("Config"))
+    if (name := given.text("Type")) and name not in (*log_drivers.NAMES, "k8s-file"):
+        # Clients match on this text.
+        raise InvalidArgument(f"logger: no log driver named {name!r} is registered")
+    return Driver(name=name, options=given.labels("Config"))
 
 
 def network_mode(given: Fields) -> str:
@@ -278,6 +295,14 @@ def _endpoints(given: Fields, host: Fields) -> Iterator[tuple[str, Fields]]:
         yield name, endpoints.part(name) if name in names else endpoints.part("default")
 
 
+def links(given: Fields) -> list[str]:
+    """The Links of a HostConfig or an endpoint. Raises InvalidArgument."""
+    for text in given.texts("Links"):
+        if not all(map(_LINKED_NAME.fullmatch, parse_link(text))):
+            raise InvalidArgument.of(given.at("Links"), text, "CONTAINER or CONTAINER:ALIAS is needed")
+    return given.texts("Links")
+
+
 def gateway_priority(endpoint: Fields) -> int:
     """An endpoint's priority for the default route."""
     return endpoint.number("GwPriority", INT32)
@@ -286,7 +311,12 @@ def gateway_priority(endpoint: Fields) -> int:
 def attachment(network: str, endpoint: Fields) -> NetworkAttachmentConfig:
     """One endpoint of a container. Raises InvalidArgument, Unsupported."""
     unsupported.refuse_of_endpoint(endpoint)
-    wanted = NetworkAttachmentConfig(target=network, aliases=endpoint.texts("Aliases"))
+    wanted = NetworkAttachmentConfig(
+        target=network,
+        aliases=endpoint.texts("Aliases"),
+        driver_options=endpoint.labels("DriverOpts"),
+        links=links(endpoint),
+    )
     ipam = endpoint.part("IPAMConfig")
     for version in (4, 6):
         address = ipam.text(f"IPv{version}Address")

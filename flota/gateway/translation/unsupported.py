@@ -10,30 +10,26 @@ from collections.abc import Mapping
 from typing import Any
 
 from flota.gateway.translation.fields import Fields
+from flota.gateway.translation.host_options import THROTTLES
 from flota.rpc.errors import InvalidArgument, Unsupported
 from flota.specs.syntax.security_options import security_options
 from flota.v1.mac_addresses import mac_of
 from flota.v1.masked_paths import MASKED, READ_ONLY
-from flota.v1.network_options import BINDING_OPTION, FALSE, IPVLAN, MACVLAN, MTU_OPTION, TOGETHER_OPTION, TRUE
+from flota.v1.network_options import BINDING_OPTION, FALSE, IPVLAN, MACVLAN, MTU_OPTION, SHARED, TOGETHER_OPTION, TRUE
 
-_RATES = ("BlkioDeviceReadBps", "BlkioDeviceWriteBps", "BlkioDeviceReadIOps", "BlkioDeviceWriteIOps")
 _OF_WINDOWS = ("CpuCount", "CpuPercent", "IOMaximumIOps", "IOMaximumBandwidth")
 # Name in HostConfig → values that change nothing.
 _HOST: Mapping[str, tuple[Any, ...]] = {
-    "PidMode": ("", "private", "host"),
     "IpcMode": ("", "private", "shareable", "host"),
     "UTSMode": ("", "host"),
     "UsernsMode": ("", "host"),
-    "CgroupnsMode": ("", "private"),
+    "CgroupnsMode": ("", "private", "host"),
     "Isolation": ("", "default"),
-    "VolumeDriver": ("", "local"),
-    "DeviceCgroupRules": ([],),
     "CgroupParent": ("",),
     "Cgroup": ("",),
     "StorageOpt": ({},),
     "BlkioWeight": (0,),
     "BlkioWeightDevice": ([],),
-    **dict.fromkeys(_RATES, ([],)),
     "CpuRealtimePeriod": (0,),
     "CpuRealtimeRuntime": (0,),
     "OomKillDisable": (False,),
@@ -41,7 +37,10 @@ _HOST: Mapping[str, tuple[Any, ...]] = {
     "Runtime": ("", "runc", "io.containerd.runc.v2", "crun"),
     **dict.fromkeys(_OF_WINDOWS, (0,)),
 }
-_ENDPOINT: Mapping[str, tuple[Any, ...]] = {"Links": ([],), "DriverOpts": ({},)}
+# What `docker update` cannot change.
+_FIXED: Mapping[str, tuple[Any, ...]] = dict.fromkeys(("DeviceCgroupRules", *THROTTLES), ([],))
+# Docker ignores other options of endpoints.
+_DOCKERS_OPTION = "com.docker.network."
 # Options of Docker's bridges → values that change nothing.
 _BRIDGE: Mapping[str, tuple[str, ...]] = {
     "com.docker.network.bridge.enable_ip_masquerade": ("true", "1"),
@@ -57,6 +56,8 @@ def refuse_of_container(given: Fields, host: Fields) -> None:
     for option in security_options(host.texts("SecurityOpt")).unknown:
         _refuse(host, "SecurityOpt", option)
     _refuse_others(host, _HOST)
+    if not host.text("PidMode").startswith(SHARED):
+        _refuse_others(host, {"PidMode": ("", "private", "host")})
     for name, known in _PATHS.items():
         # Older releases showed fewer of these paths in inspect. An empty list is `--security-opt
         # systempaths=unconfined`.
@@ -68,7 +69,9 @@ def refuse_of_container(given: Fields, host: Fields) -> None:
 
 def refuse_of_endpoint(endpoint: Fields) -> None:
     """Check a container's endpoint on a network. Raises Unsupported."""
-    _refuse_others(endpoint, _ENDPOINT)
+    for name, value in endpoint.labels("DriverOpts").items():
+        if name.startswith(_DOCKERS_OPTION):
+            _refuse(endpoint.part("DriverOpts"), name, value)
     addresses = endpoint.part("IPAMConfig")
     if addresses.texts("LinkLocalIPs"):
         _refuse(addresses, "LinkLocalIPs", addresses.texts("LinkLocalIPs"))
@@ -77,7 +80,7 @@ def refuse_of_endpoint(endpoint: Fields) -> None:
 
 def refuse_of_update(given: Fields) -> None:
     """Check POST /containers/{id}/update. Raises Unsupported."""
-    _refuse_others(given, _HOST)
+    _refuse_others(given, {**_HOST, **_FIXED})
 
 
 def refuse_of_bridge(given: Fields) -> None:
@@ -103,7 +106,7 @@ def refuse_of_network(given: Fields) -> None:
     scope = scopes.get(given.text("Driver"), ("", "local"))
     _refuse_others(given, {"EnableIPv4": (True,), "Scope": scope, "ConfigOnly": (False,)})
     _refuse_others(given.part("ConfigFrom"), {"Network": ("",)})
-    _refuse_others(given.part("IPAM"), {"Driver": ("", "default"), "Options": ({},)})
+    _refuse_others(given.part("IPAM"), {"Driver": ("", "default")})
 
 
 def _refuse_others(given: Fields, usual: Mapping[str, tuple[Any, ...]]) -> None:

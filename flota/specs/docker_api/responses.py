@@ -26,6 +26,8 @@ from flota.v1.specs_pb2 import AcmeConfig
 from flota.v1.task_states import short_name, task_name
 
 Networks = Mapping[str, objects.Network]
+# Docker's defaults.
+ELECTION_TICK, HEARTBEAT_TICK = 10, 1
 # Capabilities of every node.
 PLUGINS = [
     *({"Type": "Log", "Name": name} for name in log_drivers.NAMES),
@@ -40,7 +42,9 @@ PLUGINS = [
 def service(service: objects.Service) -> Json:
     """GET /services/{id}"""
     shape = head(service) | {"Spec": service_spec(service.spec)}
-    if service.HasField("previous_spec"):
+    if service.HasField("repeated_spec_version") and service.repeated_spec_version == service.spec_version:
+        shape["PreviousSpec"] = service_spec(service.spec)
+    elif service.HasField("previous_spec"):
         shape["PreviousSpec"] = service_spec(service.previous_spec)
     shape["Endpoint"] = some(
         Spec=to_json(service.endpoint.spec if service.HasField("endpoint") else service.spec.endpoint),
@@ -234,7 +238,7 @@ def network(network: objects.Network) -> Json:
         "Driver": spec.driver.name or "overlay",
         "EnableIPv4": True,
         "EnableIPv6": spec.ipv6_enabled,
-        "IPAM": {"Driver": "default", "Options": None, "Config": _ipam(network)},
+        "IPAM": {"Driver": "default", "Options": dict(spec.ipam_options) or None, "Config": _ipam(network)},
         "Internal": spec.internal,
         "Attachable": spec.attachable,
         "Ingress": spec.ingress,
@@ -346,9 +350,8 @@ def cluster(cluster: objects.Cluster) -> Json:
                 "SnapshotInterval": spec.raft.snapshot_interval,
                 "KeepOldSnapshots": spec.raft.keep_old_snapshots,
                 "LogEntriesForSlowFollowers": spec.raft.log_entries_for_slow_followers,
-                # Clients cannot change these, in Docker either: these are its values.
-                "ElectionTick": 10,
-                "HeartbeatTick": 1,
+                "ElectionTick": spec.raft.election_tick or ELECTION_TICK,
+                "HeartbeatTick": spec.raft.heartbeat_tick or HEARTBEAT_TICK,
             }
             | some(ReadLease=nanoseconds_of(spec.raft.read_lease) or None),
             "Dispatcher": {"HeartbeatPeriod": nanoseconds_of(spec.dispatcher.heartbeat_period)},

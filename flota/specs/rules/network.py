@@ -52,6 +52,9 @@ def check_network(spec: NetworkSpec) -> None:
             "annotations.name", "network name", spec.annotations.name, "every node has that one by itself"
         )
     check_annotations(spec.annotations)
+    for option in spec.ipam_options:
+        allowed = "is not supported: the managers' allocator has no options"
+        raise NotSupported("ipam_options", f"IPAM option {option!r} {allowed}", option, f"it {allowed}")
     driver = spec.driver.name
     if driver not in ("", "overlay", *_LAN_OPTIONS):
         allowed = "is not supported: only overlay, macvlan and ipvlan are"

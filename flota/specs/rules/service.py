@@ -140,6 +140,9 @@ def check_mode(spec: ServiceSpec) -> None:
         )
     one_task = mode == "replicated" and (not spec.replicated.HasField("replicas") or spec.replicated.replicas <= 1)
     for index, attachment in enumerate(spec.task.networks):
+        if attachment.links:
+            allowed = "links are for containers without a service: give the other service an alias"
+            raise SpecError.of(("task", "networks", index, "links", 0), "link", attachment.links[0], allowed)
         if attachment.addresses and not one_task:
             raise SpecError.of(
                 ("task", "networks", index, "addresses", 0), "network address", attachment.addresses[0],

@@ -1,5 +1,8 @@
 """Parses devices: HOST-PATH[:CONTAINER-PATH][:PERMISSIONS]. Pure."""
 
+import re
+from typing import NamedTuple
+
 from flota.specs.errors import BadValue
 from flota.specs.limits import ALL_OF_NODE
 from flota.v1.types_pb2 import Device
@@ -21,6 +24,24 @@ def parse_device(text: str) -> Device:
     if set(permissions) - set(PERMISSIONS) or len(set(permissions)) != len(permissions):
         raise BadValue(text, _FORM)
     return Device(source=source, target=target, permissions=permissions)
+
+
+class DeviceRule(NamedTuple):
+    """Devices that a container may use, in the words of the OCI runtime specification; None stands for any."""
+
+    type: str
+    major: int | None
+    minor: int | None
+    access: str
+
+
+def parse_device_rule(text: str) -> DeviceRule:
+    """A rule of the kernel's device controller: TYPE MAJOR:MINOR PERMISSIONS. Raises BadValue."""
+    found = re.fullmatch(r"([acb]) ([0-9]{1,9}|\*):([0-9]{1,9}|\*) ([rwm]{1,3})", text)
+    if found is None:
+        raise BadValue(text, "TYPE MAJOR:MINOR PERMISSIONS is needed, such as 'c 189:* rwm'")
+    major, minor = (None if number == "*" else int(number) for number in found.group(2, 3))
+    return DeviceRule(found[1], major, minor, found[4])
 
 
 def format_device(device: Device) -> str:

@@ -72,6 +72,8 @@ class PlainContainer(_message.Message):
     PAUSED_FIELD_NUMBER: _builtins.int
     GATEWAY_PRIORITIES_FIELD_NUMBER: _builtins.int
     ASKED_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     image_id: _builtins.str
     """sha256:… of the image's configuration when the container was made."""
     auto_remove: _builtins.bool
@@ -112,6 +114,12 @@ class PlainContainer(_message.Message):
     def gateway_priorities(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """By spec.networks' targets: through the network with the largest (0 = not said) lead the default routes."""
 
+    @_builtins.property
+    def links(self) -> _containers.RepeatedCompositeFieldContainer[Global___Link]:
+        """Its links on the network `bridge`."""
+
+    @_builtins.property
+    def options(self) -> Global___HostOptions: ...
     def __init__(
         self,
         *,
@@ -130,14 +138,132 @@ class PlainContainer(_message.Message):
         paused: _builtins.bool = ...,
         gateway_priorities: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         asked: _builtins.bytes = ...,
+        links: _abc.Iterable[Global___Link] | None = ...,
+        options: Global___HostOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["finished_at", b"finished_at", "health", b"health", "prepared", b"prepared", "started_at", b"started_at", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["finished_at", b"finished_at", "health", b"health", "options", b"options", "prepared", b"prepared", "started_at", b"started_at", "task", b"task"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "auto_remove", b"auto_remove", "finished_at", b"finished_at", "gateway_priorities", b"gateway_priorities", "health", b"health", "image_id", b"image_id", "log_path", b"log_path", "paused", b"paused", "prepared", b"prepared", "restarting", b"restarting", "restarts", b"restarts", "started_at", b"started_at", "stopped", b"stopped", "task", b"task", "unless_stopped", b"unless_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "auto_remove", b"auto_remove", "finished_at", b"finished_at", "gateway_priorities", b"gateway_priorities", "health", b"health", "image_id", b"image_id", "links", b"links", "log_path", b"log_path", "options", b"options", "paused", b"paused", "prepared", b"prepared", "restarting", b"restarting", "restarts", b"restarts", "started_at", b"started_at", "stopped", b"stopped", "task", b"task", "unless_stopped", b"unless_stopped"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PlainContainer: _TypeAlias = PlainContainer  # noqa: Y015
+
+@_typing.final
+class Link(_message.Message):
+    """Link is one of Docker's legacy links: a line of /etc/hosts, and variables that describe the other container."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONTAINER_ID_FIELD_NUMBER: _builtins.int
+    ALIAS_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
+    container_id: _builtins.str
+    alias: _builtins.str
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """PORT/PROTOCOL that the other container exposes."""
+
+    def __init__(
+        self,
+        *,
+        container_id: _builtins.str = ...,
+        alias: _builtins.str = ...,
+        ports: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alias", b"alias", "container_id", b"container_id", "ports", b"ports"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Link: _TypeAlias = Link  # noqa: Y015
+
+@_typing.final
+class HostOptions(_message.Message):
+    """HostOptions are settings that services do not have."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DEVICE_RULES_FIELD_NUMBER: _builtins.int
+    THROTTLES_FIELD_NUMBER: _builtins.int
+    HOST_CGROUP_NAMESPACE_FIELD_NUMBER: _builtins.int
+    PID_NAMESPACE_OF_FIELD_NUMBER: _builtins.int
+    PID_NAMESPACE_PATH_FIELD_NUMBER: _builtins.int
+    host_cgroup_namespace: _builtins.bool
+    """It sees the node's control groups."""
+    pid_namespace_of: _builtins.str
+    """The container whose processes it sees."""
+    pid_namespace_path: _builtins.str
+    """Where that namespace is; set for each run."""
+    @_builtins.property
+    def device_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """More devices that it may open or create: TYPE MAJOR:MINOR PERMISSIONS"""
+
+    @_builtins.property
+    def throttles(self) -> _containers.RepeatedCompositeFieldContainer[Global___Throttle]: ...
+    def __init__(
+        self,
+        *,
+        device_rules: _abc.Iterable[_builtins.str] | None = ...,
+        throttles: _abc.Iterable[Global___Throttle] | None = ...,
+        host_cgroup_namespace: _builtins.bool = ...,
+        pid_namespace_of: _builtins.str = ...,
+        pid_namespace_path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_rules", b"device_rules", "host_cgroup_namespace", b"host_cgroup_namespace", "pid_namespace_of", b"pid_namespace_of", "pid_namespace_path", b"pid_namespace_path", "throttles", b"throttles"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HostOptions: _TypeAlias = HostOptions  # noqa: Y015
+
+@_typing.final
+class Throttle(_message.Message):
+    """Throttle limits a container's use of a block device."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Throttle._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_READ_BYTES: Throttle._Kind.ValueType  # 0
+        KIND_WRITE_BYTES: Throttle._Kind.ValueType  # 1
+        KIND_READ_OPERATIONS: Throttle._Kind.ValueType  # 2
+        KIND_WRITE_OPERATIONS: Throttle._Kind.ValueType  # 3
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_READ_BYTES: Throttle.Kind.ValueType  # 0
+    KIND_WRITE_BYTES: Throttle.Kind.ValueType  # 1
+    KIND_READ_OPERATIONS: Throttle.Kind.ValueType  # 2
+    KIND_WRITE_OPERATIONS: Throttle.Kind.ValueType  # 3
+
+    KIND_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    kind: Global___Throttle.Kind.ValueType
+    device: _builtins.str
+    """Its path on the node."""
+    rate: _builtins.int
+    """Per second."""
+    def __init__(
+        self,
+        *,
+        kind: Global___Throttle.Kind.ValueType = ...,
+        device: _builtins.str = ...,
+        rate: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device", b"device", "kind", b"kind", "rate", b"rate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Throttle: _TypeAlias = Throttle  # noqa: Y015
 
 @_typing.final
 class CreateContainerRequest(_message.Message):
@@ -201,16 +327,22 @@ class ListContainersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CONTAINERS_FIELD_NUMBER: _builtins.int
+    REMOVED_TASKS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def containers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlainContainer]: ...
+    @_builtins.property
+    def removed_tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ended tasks whose containers were removed by RemoveContainer since the worker started."""
+
     def __init__(
         self,
         *,
         containers: _abc.Iterable[Global___PlainContainer] | None = ...,
+        removed_tasks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers", b"containers", "removed_tasks", b"removed_tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -442,9 +574,12 @@ class UpdateContainerRequest(_message.Message):
     RESOURCES_FIELD_NUMBER: _builtins.int
     RESTART_FIELD_NUMBER: _builtins.int
     UNLESS_STOPPED_FIELD_NUMBER: _builtins.int
+    UNLINK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unless_stopped: _builtins.bool
     """With restart: see PlainContainer."""
+    unlink: _builtins.str
+    """The alias of a link to remove."""
     @_builtins.property
     def resources(self) -> _types_pb2.ResourceRequirements:
         """What it may use from now on; unset = as before."""
@@ -460,10 +595,11 @@ class UpdateContainerRequest(_message.Message):
         resources: _types_pb2.ResourceRequirements | None = ...,
         restart: _types_pb2.RestartPolicy | None = ...,
         unless_stopped: _builtins.bool = ...,
+        unlink: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resources", b"resources", "restart", b"restart"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "resources", b"resources", "restart", b"restart", "unless_stopped", b"unless_stopped"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "resources", b"resources", "restart", b"restart", "unless_stopped", b"unless_stopped", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,7 @@
 |   | backup targets, and plans of backups |
 |   | moves of volumes
 |   | which nodes have fetched the images of an update
+|   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
 """
 
 LEVEL = 4

@@ -16,3 +16,9 @@ def name_node(lines: Iterable[str]) -> bool:
 def with_node(lines: Iterable[str], address: str) -> list[str]:
     """The lines, with the node's address where it is meant."""
     return [f"{address} {line.split(maxsplit=1)[1]}" if line.split()[:1] == [HOST_GATEWAY] else line for line in lines]
+
+
+def written(line: str) -> str:
+    """A line for the file; as in Docker, a tab follows the address."""
+    words = line.split(maxsplit=1)
+    return ("\t".join(words) if words and not words[0].startswith("#") else line) + "\n"

@@ -30,6 +30,8 @@ IPVLAN_FLAGS = {"bridge": 0, "private": 1, "vepa": 2}
 # Networks that exist on every node by default. Their ids are these names.
 HOST, NONE, BRIDGE = "host", "none", "bridge"
 PREDEFINED = (BRIDGE, HOST, NONE)
+# The network of the swarm for services that name none.
+DEFAULT_NETWORK = "flota"
 # In the place of a network: `container:ID`, the network namespace of another container of the node.
 SHARED = "container:"
 

@@ -124,7 +124,7 @@ def test_clients_with_buildx_need_no_setting(swarm: Lab, client: Any, project: P
     assert "naming to docker.io/library/newest:1" in said
     greeting = client.containers.run("newest:1", "cat /greeting", remove=True).decode()
     assert greeting.startswith("12345")
-    assert "\n192.0.2.7 far\n" in greeting
+    assert "\n192.0.2.7\tfar\n" in greeting
     assert greeting.endswith("\nkept\n")
     # Both at once: they share a session for the files, and each has one for its secrets.
     (project / "compose.yml").write_text("""

@@ -188,8 +188,8 @@ def test_addresses_are_given_back_however_often_a_container_comes_and_goes(lab: 
     assert refused.value.status_code == 403
     with pytest.raises(APIError, match="does not belong to any of this network's subnets"):
         w1.api.connect_container_to_network("far", "small", ipv4_address="10.85.9.1")
-    with pytest.raises(APIError, match=r"EndpointConfig.Links .*not supported"):
-        w1.api.connect_container_to_network("far", "small", links=[("near", "it")])
+    with pytest.raises(APIError, match=r"EndpointConfig.MacAddress .*not supported"):
+        w1.api.connect_container_to_network("far", "small", mac_address="02:00:00:00:00:01")
     assert set(_networks(far)) == {"lan"}
     assert _used(lab, "small") == 1
     near.remove(force=True)

@@ -36,7 +36,7 @@ def descriptors(process: Path) -> set[str]:
 
 async def test_the_files_of_its_network(world: World, runtime: Runtime) -> None:
     container = world.container("hostname; cat /etc/hostname /etc/hosts /etc/resolv.conf")
-    hosts = ["127.0.0.1 localhost", "10.0.0.2 box"]
+    hosts = ["127.0.0.1\tlocalhost", "10.0.0.2\tbox"]
     assert await said(world, runtime, container) == ["box", "box", *hosts, "nameserver 127.0.0.11"]
 
 

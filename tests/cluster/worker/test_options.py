@@ -65,7 +65,7 @@ async def said(cluster: Cluster, task: Task) -> list[str]:
 SPECS: list[tuple[str, dict[str, Any], list[str]]] = [
     ("echo $0 $@", {"command": ["sh", "-c", "echo $0 $1 $2"], "args": ["a", "b c", "d"]}, ["a b c d"]),
     ("hostname; cat /etc/hostname", {"hostname": "box-{{.Task.Slot}}"}, ["box-1", "box-1"]),
-    ("grep -c 10.9.8.7 /etc/hosts; grep db /etc/hosts", {"hosts": ["10.9.8.7 db data"]}, ["1", "10.9.8.7 db data"]),
+    ("grep -c 10.9.8.7 /etc/hosts; grep db /etc/hosts", {"hosts": ["10.9.8.7 db data"]}, ["1", "10.9.8.7\tdb data"]),
     (
         "grep -v ^nameserver /etc/resolv.conf",
         {"dns": DnsConfig(nameservers=["192.0.2.53"], search=["example.org"], options=["ndots:3"])},

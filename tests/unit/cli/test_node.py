@@ -41,7 +41,7 @@ def test_promote_and_demote_say_what_they_did(swarm: Daemon, flota: Flota) -> No
     assert (done.status, done.out) == (1, "")
     assert done.err == (
         "flota: no such node: nope\n"
-        "flota: Error response from daemon: node m1 is the last manager of the swarm: it cannot be demoted\n"
+        "flota: Error response from daemon: node m1: attempting to demote the last manager of the swarm\n"
     )
 
 

@@ -99,7 +99,7 @@ async def test_specs_that_are_none(cluster: Cluster) -> None:
 
 async def test_the_last_manager_stays_one(cluster: Cluster) -> None:
     await cluster.add_node("w1")
-    with refused(FailedPrecondition, "node m1 is the last manager of the swarm: it cannot be demoted"):
+    with refused(FailedPrecondition, "node m1: attempting to demote the last manager of the swarm"):
         await update(cluster, "m1", desired_role=WORKER)
 
 

@@ -1,11 +1,14 @@
 """Every field with which Docker's API 1.56 makes something does something, or is refused by its name."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
 from google.protobuf.message import Message
 
+from flota.gateway.translation.container import Local
+from flota.gateway.translation.container_inspected import inspected
 from flota.gateway.translation.fields import Fields
 from flota.gateway.translation.requests import network_spec, service_spec
 from flota.gateway.translation.standalone import plain_container
@@ -33,7 +36,8 @@ HOST: dict[str, Any] = {
     "DeviceCgroupRules": ["c 1:3 rwm"], "DeviceRequests": [{"Count": -1}], "MemoryReservation": 1 << 25,
     "MemorySwap": -1, "MemorySwappiness": 10, "OomKillDisable": True, "PidsLimit": 9,
     "Ulimits": [{"Name": "core", "Soft": 1, "Hard": 1}], "CpuCount": 1, "CpuPercent": 50, "IOMaximumIOps": 9,
-    "IOMaximumBandwidth": 9, "Binds": ["/a:/b"], "LogConfig": {"Type": "none"}, "NetworkMode": "none",
+    "IOMaximumBandwidth": 9, "Binds": ["/a:/b"], "LogConfig": {"Type": "none", "Config": {}},
+    "NetworkMode": "none",
     "PortBindings": {"80/tcp": [{"HostPort": "1"}]}, "RestartPolicy": {"Name": "always"}, "AutoRemove": True,
     "VolumeDriver": "x", "VolumesFrom": ["y"], "CapAdd": ["ALL"], "CapDrop": ["ALL"], "CgroupnsMode": "host",
     "Dns": ["10.0.0.1"], "DnsOptions": ["ndots:1"], "DnsSearch": ["x"], "ExtraHosts": ["a:10.0.0.1"],
@@ -86,7 +90,25 @@ def test_of_its_config(field: str) -> None:
 
 @pytest.mark.parametrize("field", HOST)
 def test_of_the_host_config(field: str) -> None:
-    _does_something(field, host={field: HOST[field]})
+    # A volume driver matters only with a volume.
+    _does_something(field, host={field: HOST[field]} | ({"Binds": ["v:/v"]} if field == "VolumeDriver" else {}))
+
+
+def _inspected(host: dict[str, Any], **config: Any) -> dict[str, Any]:
+    given = Fields({"Image": "i", "HostConfig": host, **config})
+    plain = plain_container("c", given, IMAGE, lent={"y": [Mount(source="data", target="/data")]})
+    return inspected(Local(plain.task, plain), {}, IMAGE, {})
+
+
+@pytest.mark.parametrize("field", [*CONFIG, *HOST])
+def test_inspect_shows_what_was_given_and_changes_nothing_else(field: str) -> None:
+    usual = _inspected({})
+    part, value = ("HostConfig", HOST[field]) if field in HOST else ("Config", CONFIG[field])
+    with suppress(FlotaError):
+        shown = _inspected({field: value}) if field in HOST else _inspected({}, **{field: value})
+        assert shown[part][field] == (value | {"MaximumRetryCount": 0} if field == "RestartPolicy" else value)
+        changed = {name for name, one in shown["HostConfig"].items() if one and one != usual["HostConfig"].get(name)}
+        assert changed <= {field, "MemorySwap", "NetworkMode"}
 
 
 @pytest.mark.parametrize("field", ENDPOINT)
@@ -153,8 +175,8 @@ def _differs(field: str, read: Callable[[Fields], Message], usual: dict[str, Any
 @pytest.mark.parametrize("field", NETWORK)
 def test_of_a_network(field: str) -> None:
     _differs(field, network_spec, {}, {field: NETWORK[field]})
-    with pytest.raises(FlotaError, match="Options"):
-        network_spec(Fields({"IPAM": {"Options": {"a": "b"}}}))
+    with pytest.raises(FlotaError, match="Driver"):
+        network_spec(Fields({"IPAM": {"Driver": "other"}}))
 
 
 @pytest.mark.parametrize("field", [*SERVICE, *TASK, *CONTAINER])

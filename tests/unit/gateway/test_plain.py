@@ -126,7 +126,7 @@ def test_restart_policies() -> None:
 @pytest.mark.parametrize(
     ("host", "kind", "said"),
     [
-        ({"PidMode": "container:x"}, Unsupported, "HostConfig.PidMode"),
+        ({"IpcMode": "container:x"}, Unsupported, "HostConfig.IpcMode"),
         ({"BlkioWeight": 500}, Unsupported, "HostConfig.BlkioWeight"),
         ({"NetworkMode": "container:x"}, InvalidArgument, "conflicting options: hostname and the network mode"),
         ({"PortBindings": {"80/tcp": [{"HostIp": "eth0", "HostPort": "1"}]}}, InvalidArgument, "host address"),
@@ -138,7 +138,7 @@ def test_restart_policies() -> None:
         ({"RestartPolicy": {"Name": "perhaps"}}, InvalidArgument, "unknown policy 'perhaps'"),
         ({"AutoRemove": True, "RestartPolicy": {"Name": "always"}}, InvalidArgument, "AutoRemove"),
         ({"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": -1}}, InvalidArgument, "negative"),
-        ({"ExtraHosts": ["odd"]}, InvalidArgument, "NAME:ADDRESS"),
+        ({"ExtraHosts": ["odd"]}, InvalidArgument, "HOST:ADDRESS"),
         ({"UTSMode": "host"}, InvalidArgument, "conflicting options: hostname and the UTS mode"),
         ({"StopSignal": "BOGUS"}, InvalidArgument, "invalid stop signal 'BOGUS'"),
         ({"WorkingDir": "here"}, InvalidArgument, "the working directory 'here' is invalid"),
@@ -189,7 +189,7 @@ def test_an_endpoint_as_network_connect_asks_for_it() -> None:
     [
         ({"IPAMConfig": {"IPv4Address": "10.0.1"}}, InvalidArgument, "Invalid IPv4 address: 10.0.1"),
         ({"IPAMConfig": {"IPv6Address": "10.0.1.1"}}, InvalidArgument, "Invalid IPv6 address: 10.0.1.1"),
-        ({"DriverOpts": {"a": "b"}}, Unsupported, "DriverOpts"),
+        ({"DriverOpts": {"com.docker.network.endpoint.ifname": "b"}}, Unsupported, "DriverOpts"),
         ({"GwPriority": 1 << 40}, InvalidArgument, "GwPriority"),
     ],
 )

@@ -48,6 +48,11 @@ def _mount(draw: st.DrawFn, mount: Any) -> None:
     del mount.tmpfs_options[:]
 
 
+def _attachment(draw: st.DrawFn, attachment: Any) -> None:
+    # Of services managers refuse them.
+    del attachment.links[:]
+
+
 def _generic(draw: st.DrawFn, resource: Any) -> None:
     if resource.name:
         resource.count = 0
@@ -78,6 +83,7 @@ RULES: Rules = {
     "ServiceSpec": _service,
     "ContainerSpec": _container,
     "Mount": _mount,
+    "NetworkAttachmentConfig": _attachment,
     "GenericResource": _generic,
     "SecretReference": _reference,
     "ConfigReference": _reference,

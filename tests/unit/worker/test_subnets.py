@@ -1,0 +1,33 @@
+"""The subnets of networks of one node."""
+
+from ipaddress import ip_network
+
+import pytest
+
+from flota.rpc.errors import InvalidArgument
+from flota.v1.specs_pb2 import NetworkSpec
+from flota.v1.types_pb2 import IpamConfig
+from flota.worker.standalone.subnets import choose
+
+
+def test_each_ip_version_gets_a_free_one() -> None:
+    four, six = choose(NetworkSpec(ipv6_enabled=True), ["172.17.0.0/16", "fd00::/64"])
+    assert (four.subnet, four.gateway) == ("172.18.0.0/16", "172.18.0.1")
+    assert ip_network(six.subnet).overlaps(ip_network("fd00::/8"))
+    assert ip_network(six.subnet).prefixlen == 64
+
+
+@pytest.mark.parametrize(
+    ("ipam", "words"),
+    [
+        ([IpamConfig(subnet="fd00:1::/64")], "--ipv6"),
+        ([IpamConfig(subnet="10.1.0.0/24"), IpamConfig(subnet="10.2.0.0/24")], "one subnet of each"),
+        ([IpamConfig(subnet="10.1.0.0/24", gateway="10.2.0.1")], "gateway"),
+        ([IpamConfig(subnet="10.1.0.0/24", range="10.1.0.0/16")], "IP range"),
+        ([IpamConfig(subnet="172.17.1.0/24")], "overlaps"),
+        ([IpamConfig(gateway="10.2.0.1")], "needs a subnet"),
+    ],
+)
+def test_refusals(ipam: list[IpamConfig], words: str) -> None:
+    with pytest.raises(InvalidArgument, match=words):
+        choose(NetworkSpec(ipam=ipam), ["172.17.0.0/16"])

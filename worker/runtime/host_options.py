@@ -1,0 +1,46 @@
+"""Adds to config.json what only containers without a service can ask for (HostOptions)."""
+
+import os
+import stat
+from typing import Any
+
+from flota.specs.errors import BadValue
+from flota.specs.syntax.devices import parse_device_rule
+from flota.v1.containers_pb2 import HostOptions, Throttle
+from flota.worker.runtime.container import BadContainer
+
+_THROTTLES = {
+    Throttle.KIND_READ_BYTES: "throttleReadBpsDevice",
+    Throttle.KIND_WRITE_BYTES: "throttleWriteBpsDevice",
+    Throttle.KIND_READ_OPERATIONS: "throttleReadIOPSDevice",
+    Throttle.KIND_WRITE_OPERATIONS: "throttleWriteIOPSDevice",
+}
+
+
+def add(config: dict[str, Any], options: HostOptions) -> None:
+    """Raises BadContainer."""
+    linux = config["linux"]
+    resources = linux["resources"]
+    for text in options.device_rules:
+        try:
+            rule = parse_device_rule(text)
+        except BadValue as error:
+            raise BadContainer(error.of("device cgroup rule")) from None
+        resources["devices"].append({"allow": True} | {k: v for k, v in rule._asdict().items() if v is not None})
+    for throttle in options.throttles:
+        resources.setdefault("blockIO", {}).setdefault(_THROTTLES[throttle.kind], []).append(_limit(throttle))
+    if options.host_cgroup_namespace:
+        linux["namespaces"] = [one for one in linux["namespaces"] if one["type"] != "cgroup"]
+    for namespace in linux["namespaces"]:
+        if namespace["type"] == "pid" and options.pid_namespace_path:
+            namespace["path"] = options.pid_namespace_path
+
+
+def _limit(throttle: Throttle) -> dict[str, int]:
+    try:
+        found = os.stat(throttle.device)
+    except OSError as error:
+        raise BadContainer(f"invalid device {throttle.device!r} of an I/O limit: {error.strerror}") from None
+    if not stat.S_ISBLK(found.st_mode):
+        raise BadContainer(f"invalid device {throttle.device!r} of an I/O limit: a block device is needed")
+    return {"major": os.major(found.st_rdev), "minor": os.minor(found.st_rdev), "rate": throttle.rate}

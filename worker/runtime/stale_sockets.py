@@ -1,0 +1,72 @@
+"""Gives running containers the daemon's new sockets in place of those that they mounted before it restarted.
+
+A bind mount of a socket holds its inode, and a daemon that starts has to bind a new one (unix(7)). So the new socket is
+mounted over the same path in the container's mount namespace; its programs only have to connect again. The container's
+config.json says which mounts it was given: its own table of mounts is not trusted for that. Everything here blocks.
+"""
+
+import ctypes
+import json
+import os
+import stat
+import struct
+from collections.abc import Collection
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+from flota.worker.runtime import mounts
+
+_SYS_OPEN_TREE, _SYS_MOVE_MOUNT, _SYS_MOUNT_SETATTR = 428, 429, 442
+_AT_FDCWD, _AT_EMPTY_PATH = -100, 0x1000
+_OPEN_TREE_CLONE = 1
+_MOVE_MOUNT_F_EMPTY_PATH, _MOVE_MOUNT_T_SYMLINKS = 0x4, 0x10
+_MOUNT_ATTR_RDONLY = 1
+_MS_PRIVATE = 1 << 18
+_CLONE_FS, _CLONE_NEWNS = 0x200, 0x20000
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def replace(pid: int, config: Path, sockets: Collection[Path]) -> list[str]:
+    """Mount `sockets` anew in the container of process `pid`, where it has earlier ones; returns those targets.
+
+    Raises OSError.
+    """
+    table = Path(f"/proc/{pid}/mountinfo").read_text(errors="replace")
+    # Most containers have none. Their sources are not looked at: one may be on a share that hangs.
+    stale = {os.path.realpath(one) for one in sockets if f"/{one.name}//deleted " in table}
+    replaced = []
+    for mount in json.loads(config.read_text())["mounts"] if stale else ():
+        source = os.path.realpath(mount["source"]) if mount["type"] == "bind" else ""
+        if source in stale and stat.S_ISSOCK(os.stat(source).st_mode):
+            # The thread cannot leave the container's namespace again, so it ends afterwards.
+            with ThreadPoolExecutor(1, "sockets") as thread:
+                thread.submit(_mount_in, pid, source, mount["destination"], "ro" in mount["options"]).result()
+            replaced.append(mount["destination"])
+    return replaced
+
+
+def _mount_in(pid: int, source: str, target: str, read_only: bool) -> None:
+    with ExitStack() as stack:
+        namespace = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
+        stack.callback(os.close, namespace)
+        tree = _checked(_libc.syscall(_SYS_OPEN_TREE, _AT_FDCWD, os.fsencode(source), _OPEN_TREE_CLONE | os.O_CLOEXEC))
+        stack.callback(os.close, tree)
+        wanted = struct.pack("QQQQ", _MOUNT_ATTR_RDONLY if read_only else 0, 0, _MS_PRIVATE, 0)
+        _checked(_libc.syscall(_SYS_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, wanted, ctypes.c_size_t(len(wanted))))
+        _checked(_libc.unshare(_CLONE_FS))
+        _checked(_libc.setns(namespace, _CLONE_NEWNS))
+        if not stat.S_ISSOCK(os.stat(target).st_mode):
+            return
+        # The kernel mounts nothing on top of a deleted file.
+        mounts.unmount(Path(target))
+        flags = _MOVE_MOUNT_F_EMPTY_PATH | _MOVE_MOUNT_T_SYMLINKS
+        _checked(_libc.syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), flags))
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result

@@ -1,0 +1,91 @@
+"""Chooses the subnets of a network of this node alone. Pure, but for the random prefix of IPv6."""
+
+import secrets
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+
+from flota.rpc.errors import InvalidArgument, ResourceExhausted
+from flota.specs.errors import SpecError
+from flota.specs.rules.network import Subnet, check_network
+from flota.v1.network_options import is_in_lan
+from flota.v1.specs_pb2 import NetworkSpec
+from flota.v1.types_pb2 import IpamConfig
+
+# Docker's own: a /16 each, the first for the predefined network.
+_POOL = [IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
+_POOL += list(IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
+PREDEFINED = IpamConfig(subnet=str(_POOL[0]), gateway=str(_POOL[0][1]))
+
+
+def choose(spec: NetworkSpec, used: Iterable[str]) -> list[IpamConfig]:
+    """Those of the spec, and a free one for each IP version that it has none of; IPv4 first.
+
+    `used` are the subnets of the node's other networks. Raises InvalidArgument, ResourceExhausted.
+    """
+    given = [(_parsed(config), config) for config in spec.ipam if config.subnet]
+    if is_in_lan(spec):
+        try:
+            check_network(spec)
+        except SpecError as error:
+            raise InvalidArgument(str(error)) from None
+    else:
+        _check_bridge(spec, [subnet for subnet, _ in given])
+    taken = [ip_network(subnet) for subnet in used]
+    for subnet, config in given:
+        if any(map(subnet.overlaps, taken)):
+            raise InvalidArgument.of("subnet", config.subnet, "it overlaps another network of this node")
+    for version in (4, 6) if spec.ipv6_enabled else (4,):
+        if not any(subnet.version == version for subnet, _ in given):
+            given.append((_free(_POOL if version == 4 else _unique_local(), taken), IpamConfig()))
+    return [
+        IpamConfig(
+            subnet=str(subnet),
+            gateway=str(ip_address(config.gateway or subnet[1])),
+            range=config.range,
+            reserved=config.reserved,
+        )
+        for subnet, config in sorted(given, key=lambda one: one[0].version)
+    ]
+
+
+def _parsed(config: IpamConfig) -> Subnet:
+    """Raises InvalidArgument, also for addresses outside of the subnet."""
+    field, text = "subnet", config.subnet
+    try:
+        subnet = ip_network(text)
+        if subnet.num_addresses < 2:
+            raise ValueError(text)
+    except ValueError:
+        raise InvalidArgument.of(field, text, "a network like 172.20.0.0/16 or fd00:20::/64 is needed") from None
+    reserved = (("auxiliary address", address) for address in config.reserved.values())
+    for field, text in (("gateway", config.gateway), ("IP range", config.range), *reserved):
+        try:
+            part = ip_network(text or subnet) if field == "IP range" else ip_network(ip_address(text or subnet[0]))
+        except ValueError:
+            part = None
+        if part is None or part[0] not in subnet or part[-1] not in subnet:
+            raise InvalidArgument.of(field, text, f"it must lie within the subnet {subnet}")
+    return subnet
+
+
+def _check_bridge(spec: NetworkSpec, subnets: Sequence[Subnet]) -> None:
+    if len({subnet.version for subnet in subnets}) < len(subnets):
+        raise InvalidArgument("a network of one node (driver bridge) has one subnet of each IP version")
+    if any(not config.subnet and (config.gateway or config.range or config.reserved) for config in spec.ipam):
+        raise InvalidArgument("a gateway, an IP range or an auxiliary address needs a subnet")
+    for subnet in subnets:
+        if subnet.version == 6 and not spec.ipv6_enabled:
+            raise InvalidArgument.of("subnet", str(subnet), "it is for networks with IPv6 (--ipv6) only")
+
+
+def _unique_local() -> Iterator[IPv6Network]:
+    """Subnets with a random global id (RFC 4193)."""
+    while True:
+        yield IPv6Network((0xFD << 120 | secrets.randbits(40) << 80, 64))
+
+
+def _free(pool: Iterable[Subnet], taken: Sequence[Subnet]) -> Subnet:
+    for subnet in pool:
+        if not any(map(subnet.overlaps, taken)):
+            return subnet
+    raise ResourceExhausted("all predefined address pools have been fully subnetted: give a --subnet")
