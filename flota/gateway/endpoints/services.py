@@ -113,7 +113,11 @@ async def update(call: Call) -> web.StreamResponse:
         request.spec.CopyFrom(requests.service_spec(given))
         stored = await call.backend.control.GetService(GetServiceRequest(service_id=call.name()))
         keep_ours(given, request.spec, stored.service.spec)
-        requests.set_apparmor(given.part("TaskTemplate").part("ContainerSpec"), request.spec.task.container)
+        container = given.part("TaskTemplate").part("ContainerSpec")
+        requests.set_apparmor(container, request.spec.task.container)
+        if call.version < (1, 44) and not container.part("Privileges").has("NoNewPrivileges"):
+            # These clients do not know the field, and would drop the protection.
+            request.spec.task.container.no_new_privileges = stored.service.spec.task.container.no_new_privileges
         request.as_given = as_given.remember(given)
         if not given.has("Routes") or any(route.HasField("router") for route in request.spec.routes):
             warnings = await _follow_labels(call, request.spec, stored.service.spec)

@@ -135,6 +135,11 @@ def test_a_service_is_shown_as_given_and_every_update_leaves_a_previous_spec(cli
     assert repeated["PreviousSpec"] == repeated["Spec"]
     assert update("&rollback=previous")["Spec"] == spec
 
+    confined = {"Image": "busybox:latest", "Privileges": {"NoNewPrivileges": True}}
+    version = update(TaskTemplate={"ContainerSpec": confined})["Version"]["Index"]
+    api.post(f"{api.base_url}/v1.41/services/given/update?version={version}", json=spec).raise_for_status()
+    assert api.inspect_service("given")["Spec"]["TaskTemplate"]["ContainerSpec"]["Privileges"]["NoNewPrivileges"]
+
 
 def _ping(path: str) -> bool:
     connection = http.client.HTTPConnection("docker")
