@@ -99,10 +99,10 @@ def update_service(
     if changed.spec != stored.spec:
         _admit(tx, op, changed, stored)
         check_volume_options(tx, changed.spec, stored)
-    # Compared again: pinning a signed image may have led to the stored spec.
     if as_given := _storable(tx, as_given):
         changed.as_given = as_given
         changed.repeated_spec_version.CopyFrom(stored.spec_version)
+    # Compared again: pinning a signed image may have led to the stored spec.
     if changed.spec == stored.spec and not update_status.is_paused(stored):
         if not as_given:
             return stored
