@@ -697,9 +697,13 @@ class Service(_message.Message):
     CERTIFICATE_TROUBLES_FIELD_NUMBER: _builtins.int
     ASLEEP_SINCE_FIELD_NUMBER: _builtins.int
     NAME_LIMITS_FIELD_NUMBER: _builtins.int
+    REPEATED_SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    AS_GIVEN_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     waits_for: _builtins.str
     """For people: what its first tasks, or its update, wait for. Empty = nothing."""
+    as_given: _builtins.bytes
+    """How a Docker client last wrote the spec, for showing it alike (flota/gateway/translation/as_given.py)."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -750,6 +754,10 @@ class Service(_message.Message):
         "secret NAME", "pages NAME") → that user's stacks, with commas. The name stands only for what that user may use.
         """
 
+    @_builtins.property
+    def repeated_spec_version(self) -> _types_pb2.Version:
+        """Equal to spec_version if the last update changed nothing. Docker's API then shows the spec as PreviousSpec, too."""
+
     def __init__(
         self,
         *,
@@ -770,10 +778,12 @@ class Service(_message.Message):
         certificate_troubles: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         asleep_since: _timestamp_pb2.Timestamp | None = ...,
         name_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        repeated_spec_version: _types_pb2.Version | None = ...,
+        as_given: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -589,6 +589,26 @@ Global___BackupPlan: _TypeAlias = BackupPlan  # noqa: Y015
 class NetworkSpec(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class IpamOptionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ANNOTATIONS_FIELD_NUMBER: _builtins.int
     DRIVER_FIELD_NUMBER: _builtins.int
     IPV6_ENABLED_FIELD_NUMBER: _builtins.int
@@ -596,6 +616,7 @@ class NetworkSpec(_message.Message):
     ATTACHABLE_FIELD_NUMBER: _builtins.int
     INGRESS_FIELD_NUMBER: _builtins.int
     IPAM_FIELD_NUMBER: _builtins.int
+    IPAM_OPTIONS_FIELD_NUMBER: _builtins.int
     ipv6_enabled: _builtins.bool
     internal: _builtins.bool
     attachable: _builtins.bool
@@ -609,6 +630,10 @@ class NetworkSpec(_message.Message):
 
     @_builtins.property
     def ipam(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.IpamConfig]: ...
+    @_builtins.property
+    def ipam_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Of networks of one node only. Kept for Docker's clients; its default IPAM driver ignores them, too."""
+
     def __init__(
         self,
         *,
@@ -619,10 +644,11 @@ class NetworkSpec(_message.Message):
         attachable: _builtins.bool = ...,
         ingress: _builtins.bool = ...,
         ipam: _abc.Iterable[_types_pb2.IpamConfig] | None = ...,
+        ipam_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "driver", b"driver"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "attachable", b"attachable", "driver", b"driver", "ingress", b"ingress", "internal", b"internal", "ipam", b"ipam", "ipv6_enabled", b"ipv6_enabled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "attachable", b"attachable", "driver", b"driver", "ingress", b"ingress", "internal", b"internal", "ipam", b"ipam", "ipam_options", b"ipam_options", "ipv6_enabled", b"ipv6_enabled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -711,12 +737,17 @@ class RaftConfig(_message.Message):
     KEEP_OLD_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     LOG_ENTRIES_FOR_SLOW_FOLLOWERS_FIELD_NUMBER: _builtins.int
     READ_LEASE_FIELD_NUMBER: _builtins.int
+    ELECTION_TICK_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_TICK_FIELD_NUMBER: _builtins.int
     snapshot_interval: _builtins.int
     """Entries between snapshots."""
     keep_old_snapshots: _builtins.int
     """Old snapshots kept beside the newest."""
     log_entries_for_slow_followers: _builtins.int
     """Entries kept behind a snapshot for slow followers."""
+    election_tick: _builtins.int
+    """Kept for Docker's clients, which compare them; they have no effect, as in Docker. 0 = 10 and 1."""
+    heartbeat_tick: _builtins.int
     @_builtins.property
     def read_lease(self) -> _duration_pb2.Duration:
         """The leader answers linearizable reads by itself for so long after a heartbeat that a quorum has answered; at most
@@ -730,10 +761,12 @@ class RaftConfig(_message.Message):
         keep_old_snapshots: _builtins.int = ...,
         log_entries_for_slow_followers: _builtins.int = ...,
         read_lease: _duration_pb2.Duration | None = ...,
+        election_tick: _builtins.int = ...,
+        heartbeat_tick: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["read_lease", b"read_lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_old_snapshots", b"keep_old_snapshots", "log_entries_for_slow_followers", b"log_entries_for_slow_followers", "read_lease", b"read_lease", "snapshot_interval", b"snapshot_interval"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["election_tick", b"election_tick", "heartbeat_tick", b"heartbeat_tick", "keep_old_snapshots", b"keep_old_snapshots", "log_entries_for_slow_followers", b"log_entries_for_slow_followers", "read_lease", b"read_lease", "snapshot_interval", b"snapshot_interval"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1449,6 +1449,7 @@ class NetworkAttachmentConfig(_message.Message):
     ALIASES_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     DRIVER_OPTIONS_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """A network's id or name in what a user sends, always its id in the store."""
     @_builtins.property
@@ -1461,6 +1462,10 @@ class NetworkAttachmentConfig(_message.Message):
 
     @_builtins.property
     def driver_options(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of containers without a service only. NAME[:ALIAS]: for this container the alias is one more name of another."""
+
     def __init__(
         self,
         *,
@@ -1468,10 +1473,11 @@ class NetworkAttachmentConfig(_message.Message):
         aliases: _abc.Iterable[_builtins.str] | None = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         driver_options: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        links: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "driver_options", b"driver_options", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "driver_options", b"driver_options", "links", b"links", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1723,6 +1729,7 @@ class NetworkAttachment(_message.Message):
     ALIASES_FIELD_NUMBER: _builtins.int
     GATEWAY_PRIORITY_FIELD_NUMBER: _builtins.int
     TARGET_FIELD_NUMBER: _builtins.int
+    LINKS_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     gateway_priority: _builtins.int
     """Of a container without a service, for its node alone: PlainContainer.gateway_priorities has it from people."""
@@ -1734,6 +1741,10 @@ class NetworkAttachment(_message.Message):
 
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Likewise: NetworkAttachmentConfig.links."""
+
     def __init__(
         self,
         *,
@@ -1742,10 +1753,11 @@ class NetworkAttachment(_message.Message):
         aliases: _abc.Iterable[_builtins.str] | None = ...,
         gateway_priority: _builtins.int = ...,
         target: _builtins.str = ...,
+        links: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "gateway_priority", b"gateway_priority", "network_id", b"network_id", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "gateway_priority", b"gateway_priority", "links", b"links", "network_id", b"network_id", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
