@@ -37,6 +37,7 @@ from flota.manager.controllers.copies.nodes import CalledNodes
 from flota.manager.controllers.copies.service import VolumeCopies
 from flota.manager.controllers.features import Features
 from flota.manager.controllers.leases import WriterLeases
+from flota.manager.controllers.load import LoadController
 from flota.manager.controllers.moves.loop import Moves
 from flota.manager.controllers.moves.nodes import CalledTransferNodes
 from flota.manager.controllers.moves.service import VolumeMoves
@@ -76,6 +77,7 @@ from flota.v1 import (
     control_pb2_grpc,
     disks_pb2_grpc,
     dispatcher_pb2_grpc,
+    load_pb2_grpc,
     local_pb2_grpc,
     logs_pb2_grpc,
     raft_pb2_grpc,
@@ -132,6 +134,7 @@ class Manager:
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
         self._leases = WriterLeases(self.store, clock, lambda: self.raft.led_term if self.raft is not None else None)
         self._sleeping_services = SleepingServices(self.store, self._clock)
+        self._load = LoadController(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
         self._node_calls = NodeCalls(self.store)
         self._copies = Copies(self.store, clock, CalledNodes(self._node_calls))
@@ -238,6 +241,7 @@ class Manager:
         volume_copies_pb2_grpc.add_VolumeCopiesServicer_to_server(
             VolumeCopies(self.store, self._clock, self._copies), server
         )
+        load_pb2_grpc.add_LoadServicer_to_server(self._load, server)
         logs_pb2_grpc.add_LogsServicer_to_server(self._log_broker, server)
         logs_pb2_grpc.add_LogBrokerServicer_to_server(self._log_broker, server)
         tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
@@ -329,6 +333,7 @@ class Manager:
             self._leases,
             self._copies,
             self._sleeping_services,
+            self._load,
             self._log_broker,
             self._node_calls,
             ImageKeeper(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),

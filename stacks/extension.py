@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from flota.specs import release_settings
 from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue
+from flota.specs.release_values import set_values, syntax_of, texts_of
 from flota.specs.syntax.backups import plan_of, plan_tree
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.routes import parse_route, route_text
@@ -46,6 +48,8 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
         except BadValue as error:
             raise here.of(said, "backups").of(said["backups"], index).bad(error) from None
     spec.muted = not said.get("notify", True)
+    given = (each for each in release_settings.SETTINGS if each.name in said)
+    set_values(spec, {each.name: syntax_of(each).parse(str(said[each.name])) for each in given})
     if "sleep_after" in said:
         spec.sleep_after.CopyFrom(duration_message(parse_duration(said["sleep_after"])))
     for phase in _PHASES:
@@ -112,6 +116,7 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
     job = spec.replicated_job
     if job.max_concurrent and job.max_concurrent != job.total_completions:
         tree["max_concurrent"] = job.max_concurrent
+    tree |= {setting.name: text for setting, text in texts_of(spec)}
     if spec.HasField("sleep_after"):
         tree["sleep_after"] = format_duration(nanoseconds_of(spec.sleep_after))
     for phase in _PHASES:

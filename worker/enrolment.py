@@ -31,6 +31,7 @@ from flota.worker.images.nodes import serving
 from flota.worker.images.nodes.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
 from flota.worker.leases import LeaseLink, Leases
+from flota.worker.load import LoadReporter
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.entries import AccessParser
 from flota.worker.runtime import cdi
@@ -100,14 +101,15 @@ class Enrolment:
             self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._renew_leases = partial(LeaseLink(self.identity, managers.known).run, leases)
+        load = LoadReporter(self._door.traffic, runtime.usage_now)
         self.session: Membership = Membership(
             self.identity,
             managers,
             self.description,
-            (self.autonomy, *takers, tasks),
+            (self.autonomy, *takers, tasks, load),
             self._reporter,
             words,
-            (self._logs.run, answering, self._door.sleepers.run),
+            (self._logs.run, answering, self._door.sleepers.run, load.run),
             self._in_force,
         )
         self._stack = AsyncExitStack()

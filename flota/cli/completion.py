@@ -28,6 +28,7 @@ async def _services(session: Session) -> Iterable[str]:
 
 async def _tasks(session: Session) -> Iterable[str]:
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+    from flota.v1.task_states import slot_name
     from flota.v1.types_pb2 import TaskState
 
     running = TaskState.TASK_STATE_RUNNING
@@ -35,7 +36,7 @@ async def _tasks(session: Session) -> Iterable[str]:
     tasks = [task for task in answer.tasks if task.status.state <= running]
     return [
         *{task.service_annotations.name for task in tasks},
-        *(f"{task.service_annotations.name}.{task.slot or task.node_id}" for task in tasks),
+        *(f"{task.service_annotations.name}.{slot_name(task.slot) or task.node_id}" for task in tasks),
     ]
 
 

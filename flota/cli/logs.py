@@ -19,6 +19,7 @@ from flota.client.logs import LineSink
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import NANO, parse_duration
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream
+from flota.v1.task_states import slot_name
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -138,7 +139,7 @@ class Writer(LineSink):
         service, place, width = context.service_id, "", 0
         if task is not None:
             service = service if style.no_resolve else task.service_annotations.name or service
-            place, width = f".{task.slot}", style.slot_width - len(str(task.slot))
+            place, width = f".{slot_name(task.slot)}", style.slot_width - len(slot_name(task.slot))
         task_id = "" if style.no_task_ids else f".{short_id(context.task_id, style.no_trunc)}"
         node = context.node_id if style.no_resolve else await self._hostname(context.node_id)
         return f"{service}{place}{task_id}@{node}{' ' * width}    | "

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from flota.cli.filters import Filters
+from flota.v1.task_states import slot_name
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Task
@@ -23,7 +24,7 @@ def passes(task: Task, wanted: Filters, nodes: Mapping[str, str]) -> bool:
     """Whether a task matches the filters; `nodes` maps ids to hostnames."""
     from flota.v1.task_states import short_name
 
-    name = f"{task.service_annotations.name}.{task.slot or task.node_id}"
+    name = f"{task.service_annotations.name}.{slot_name(task.slot) or task.node_id}"
     return (
         wanted.starts("id", task.id)
         and wanted.starts("name", name, f"{name}.{task.id}")

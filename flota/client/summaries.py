@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api.values import word
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import slot_name
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import PortConfig
 
@@ -15,7 +16,7 @@ from flota.v1.types_pb2 import PortConfig
 def display_name(task: Task, no_resolve: bool = False) -> str:
     """web.3, or web.NODE-ID for tasks of global services; with `no_resolve` the service's id in front."""
     service = task.service_id if no_resolve else task.service_annotations.name or task.service_id
-    return f"{service}.{task.slot or task.node_id}"
+    return f"{service}.{slot_name(task.slot) or task.node_id}"
 
 
 def address_text(port: PortConfig) -> str:

@@ -11,6 +11,7 @@ from aiohttp import web
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.human import natural, seconds_of, short_image
+from flota.client.releases import release_facts
 from flota.client.services import change, restart_tasks, revisions_of, set_replicas, start_tasks, stop_tasks
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
@@ -23,11 +24,13 @@ from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
     ExplainServiceRequest,
     NodeVerdict,
+    PromoteUpdateRequest,
     RemoveServiceRequest,
     RunServiceRequest,
     UpdateServiceRequest,
 )
 from flota.v1.objects_pb2 import Config, Service, Task
+from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_records import RECORD
 from flota.v1.task_states import is_terminal, short_name
@@ -98,7 +101,9 @@ async def service(request: web.Request) -> web.StreamResponse:
             "runs": runs(tables.services[found.id], tasks),
             "charts": charts(app[FIGURES].points(found.id, far), time.time(), far),
             "far": far,
-            "replicas": replicas_of(spec),
+            "replicas": None if spec.autoscale.max_replicas else replicas_of(spec),
+            "releases": list(release_facts(tables.services[found.id])),
+            "canary": tables.services[found.id].gate.stage == Gate.STAGE_CANARY,
             "hook": any(is_hook(each, found.id) for each in tables.configs.values()),
         }
 
@@ -323,6 +328,23 @@ async def run(request: web.Request) -> web.StreamResponse:
     apply, text = verbs[request.match_info["verb"]]
     await change(session_of(request), name, apply)
     return await done(request, text)
+
+
+@routes.post("/services/{name}/{verb:promote|abort}")
+async def end_canary(request: web.Request) -> web.StreamResponse:
+    """Accept its canary, or go back."""
+    name, session = request.match_info["name"], session_of(request)
+    service = await lookup.service(session, name)
+    if request.match_info["verb"] == "promote":
+        await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=service.id))
+        return await done(request, f"The update of {name} begins")
+    if not service.gate.stage:
+        raise ClientError(f"the canary of {name} is over")
+    back = UpdateServiceRequest.ROLLBACK_PREVIOUS
+    await session.control.UpdateService(
+        UpdateServiceRequest(service_id=service.id, version=service.meta.version, rollback=back)
+    )
+    return await done(request, f"{name} keeps its old version")
 
 
 @routes.post("/services/{name}/rollback")

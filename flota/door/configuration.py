@@ -30,6 +30,8 @@ _RECEIVED, _ADDED = 15360, 1024
 # What the frontend and a sticky cookie leave of that; and the headers of an error page.
 _SPARE, _PAGE_HEADERS = 256, 512
 _SERVER_OPTIONS = {HttpRoute.PROTOCOL_H2C: " proto h2", HttpRoute.PROTOCOL_HTTPS: " ssl verify none"}
+# The largest weight of a server.
+_HEAVIEST = 256
 # Traefik removes them from requests, so programs behind it believe them.
 _FORGED = "x-forwarded-(prefix|uri|method|server|scheme|tls-.*)|x-scheme"
 # Other spellings of these and of the frontend's own, such as X_Forwarded_For.
@@ -126,7 +128,7 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
         else:
             lines = _backend(name, target, is_covered(route.host, names), steps, files)
             backends[name] = section(f"backend {name}", lines)
-        servers[name] = _servers(target.tasks, route.port, route.protocol)
+        servers[name] = _weighted(_servers(target.tasks, route.port, route.protocol), target)
         added = max(added, *steps.added)
         for auth in (step.auth for step in resolution_of(route).steps if step.HasField("auth")):
             asked = auth_backend(auth)
@@ -166,9 +168,22 @@ def _servers(tasks: Mapping[str, str], port: int, protocol: HttpRoute.Protocol.V
     return {id: f"{address}:{port or USUAL_PORT}{_SERVER_OPTIONS.get(protocol, '')}" for id, address in tasks.items()}
 
 
+def _weighted(servers: dict[str, str], target: Target) -> dict[str, str]:
+    """With weights by which the canaries get their share together."""
+    canaries = len(target.canaries & servers.keys())
+    if canaries in (0, len(servers)):
+        return servers
+    new, old = target.canary_percent / canaries, (100 - target.canary_percent) / (len(servers) - canaries)
+    new_weight, old_weight = (max(1, round(_HEAVIEST * one / max(new, old))) for one in (new, old))
+    return {
+        id: f"{words} weight {new_weight if id in target.canaries else old_weight}" for id, words in servers.items()
+    }
+
+
 def _backend(name: str, target: Target, covered: bool, steps: Steps, files: Files) -> list[str]:
     route, resolution = target.route, resolution_of(target.route)
-    lines = ["balance leastconn"]
+    # Among idle servers leastconn takes turns whatever their weights are.
+    lines = ["balance roundrobin" if target.canaries else "balance leastconn"]
     if route.HasField("timeout"):
         lines.append(f"timeout server {route.timeout.ToMilliseconds()}ms")
     if route.access_log:

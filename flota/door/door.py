@@ -26,6 +26,7 @@ from flota.door.metrics import DoorMetrics, statistics
 from flota.door.model import Model, State, Target
 from flota.door.proxy import MISSING, Proxy, installed, owner, refusal
 from flota.door.sleeping import Sleepers
+from flota.door.traffic import Traffic
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.front_door import PORTS, place_of
 
@@ -90,6 +91,7 @@ class Door:
         self._wake = asyncio.Event()
         # Those of the services that sleep.
         self.sleepers = Sleepers(directory / "admin", network.inside, lambda: self._proxy.pid)
+        self.traffic = Traffic(directory / "admin", lambda: self._proxy.pid)
         self._probes = Probes(network.inside, self._wake.set)
         # Tasks of this node → the port that a route leads to and their program does not listen on.
         self.silent_ports: dict[str, int] = {}
@@ -180,6 +182,7 @@ class Door:
             return
         state = self._state = self._state or self._model.state()
         self._has_routes = bool(state.targets)
+        self.traffic.take(state.targets)
         await self._maintain_log(state)
         if not state.targets:
             await self.sleepers.take((), 0)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from flota.door.listening import Endpoint
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
 from flota.v1.front_door import (
+    BY_SERVER_NAME,
     CERTIFICATE,
     CHALLENGE,
     LARGEST_PAGE,
@@ -42,6 +43,10 @@ class Target:
     page: bytes = b""
     # The tasks that run on this node.
     own: frozenset[str] = frozenset()
+    # Whether its requests are reported (traffic.py); those of `tasks` that are canaries, and their share together.
+    measured: bool = False
+    canaries: frozenset[str] = frozenset()
+    canary_percent: int = 0
 
     @property
     def endpoints(self) -> set[Endpoint]:
@@ -115,11 +120,14 @@ class Model:
             Target(
                 service.service_name,
                 self._with_users(route),
-                self._tasks(service.network_id, service.service_id),
+                self._tasks(service.network_id, service.service_id) | self._canaries(service, route),
                 service.service_id,
                 service.sleep_after.ToNanoseconds() / 1e9,
                 self._page(route),
                 self._own_tasks(service),
+                service.measured,
+                frozenset(self._canaries(service, route)),
+                service.canary_percent,
             )
             for service in self._services.values()
             for route in service.routes
@@ -175,6 +183,13 @@ class Model:
         there = self._peers.get((network_id, service_id), {})
         found = {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.ready}
         return {task_id: address for task_id, address in found.items() if address}
+
+    def _canaries(self, service: NetworkService, route: HttpRoute) -> dict[str, str]:
+        """Only where requests can be counted."""
+        if not service.canary_percent or route.protocol in BY_SERVER_NAME:
+            return {}
+        there = self._peers.get((service.network_id, service.service_id), {})
+        return {task_id: _address(peer) for task_id, peer in sorted(there.items()) if peer.canary and _address(peer)}
 
     def _set_service(self, service: NetworkService, removed: bool) -> bool:
         known = self._services.get(service.service_id)

@@ -12,7 +12,7 @@ from flota.v1.auth_pb2 import Authorization, Route, authorization
 # The files of proto/flota/v1 that have services.
 _FILES = (
     *("audit", "backups", "ca", "checks", "containers", "control", "disks", "dispatcher", "images"),
-    *("local", "logs", "raft", "tasks", "upgrades", "users", "volumes"),
+    *("load", "local", "logs", "raft", "tasks", "upgrades", "users", "volumes"),
     "volume_transfers",
     *("volume_copies", "volume_rounds"),
 )

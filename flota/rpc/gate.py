@@ -80,7 +80,8 @@ class Gate(grpc.aio.ServerInterceptor):
         method = methods().get(details.method)
         handler = await continuation(details)
         if method is None or handler is None:
-            return handler
+            # Nothing of flota's is answered without its rule of who may call it.
+            return None if details.method.startswith("/flota.v1.") else handler
         metadata = dict(details.invocation_metadata or ())
         if method.to_leader and self._router is not None:
             if not method.client_streams and not method.server_streams:

@@ -11,15 +11,20 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
+from flota.specs.replicas import replicas_of
 from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_outdated, is_scheduled
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import short_name
+from flota.v1.releases_pb2 import Gate
+from flota.v1.task_states import is_replica, short_name
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState, UpdateStatus
 
 DEFAULT_MONITOR = 5.0
 # The wait ends after this many failed tasks in one slot.
 TOLERATED_FAILURES = 3
+
+# Seconds that stand for no limit: a release command and a canary have their own.
+_AT_THE_GATE = 365 * 86400.0
 
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
 _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
@@ -99,7 +104,7 @@ class Convergence:
 
     def observe_task(self, task: Task, removed: bool = False) -> None:
         """A task was created, changed state, or was removed."""
-        if removed:
+        if removed or not is_replica(task):
             self.tasks.pop(task.id, None)
             return
         self.tasks[task.id] = task
@@ -121,14 +126,17 @@ class Convergence:
 
     @property
     def updating(self) -> bool:
-        """An update, or a rollback, is under way."""
-        return self.service.update_status.state in _MOVING
+        """An update, or a rollback, is under way; or a gate is closed that the managers have yet to look at."""
+        service, state = self.service, self.service.update_status.state
+        return state in _MOVING or bool(service.gate.stage and not state and not is_idle(service))
 
     @property
     def pause(self) -> float:
         """Seconds for which an update may pause by design: its delay, or its monitoring of the last tasks."""
         if not self.updating:
             return 0.0
+        if self.service.gate.stage:
+            return _AT_THE_GATE
         spec = self.service.spec
         delays = [nanoseconds_of(each.delay) / NANO for each in (spec.update, spec.rollback)]
         monitors = [
@@ -178,6 +186,8 @@ class Convergence:
         back = [f"To go back: flota service rollback {name}"] if service.HasField("previous_spec") else []
         again = f"To {'go on' if status.paused_by_user else 'try again'}: flota service resume {name}"
         match status.state:
+            case UpdateStatus.STATE_PAUSED if service.gate.stage == Gate.STAGE_CANARY:
+                return [f"To update all the same: flota service promote {name}", again, *back]
             case UpdateStatus.STATE_PAUSED:
                 return [again, *back]
             case UpdateStatus.STATE_ROLLBACK_PAUSED:
@@ -245,8 +255,7 @@ class Convergence:
             return 0
         if self.service.spec.WhichOneof("mode") in ("global", "global_job"):
             return len(self._current())
-        replicated = self.service.spec.replicated
-        return replicated.replicas if replicated.HasField("replicas") else 1
+        return replicas_of(self.service)
 
     def _completed(self) -> int:
         iteration = self.service.job_status.iteration.index
@@ -279,8 +288,10 @@ class Convergence:
         if status.state not in _PAUSED:
             return ""
         wanted = (task for task in self.tasks.values() if task.desired_state <= TaskState.TASK_STATE_RUNNING)
-        if self._update_is_news or any(
-            is_outdated(self.service, task, self.nodes.get(task.node_id)) for task in wanted
+        if (
+            self._update_is_news
+            or self.service.gate.stage
+            or any(is_outdated(self.service, task, self.nodes.get(task.node_id)) for task in wanted)
         ):
             return f"service {_PAUSED[status.state]} paused: {status.message if status.paused_by_user else why}"
         return ""
@@ -317,6 +328,8 @@ class Convergence:
         status = self.service.update_status
         if self.service.waits_for:
             return f"waits for {self.service.waits_for}"
+        if self.service.gate.stage and self.updating:
+            return status.message
         return f"rollback: {status.message}" if status.state == UpdateStatus.STATE_ROLLBACK_STARTED else ""
 
     def _task_name(self, task: Task) -> str:

@@ -70,7 +70,7 @@ ALWAYS = frozenset({
 QUIET = frozenset({
     "Mount.bind_propagation", "PortConfig.proxy_protocol", "Placement.strategy", "HealthConfig.action",
     "ServiceSpec.rebalance", "HttpRoute.protocol", "Mount.volume_on_loss",
-    "ServiceSpec.balance", "ContainerSpec.on_config_change",
+    "ServiceSpec.balance", "ContainerSpec.on_config_change", "CanaryConfig.too_few",
 })  # fmt: skip
 # Flags that the API has as words; an empty one means false.
 FLAG_WORDS = {
@@ -88,6 +88,7 @@ OURS = frozenset({
     "ServiceSpec.schedule", "ServiceSpec.muted",
     "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
+    "ServiceSpec.release", "ServiceSpec.canary", "ServiceSpec.autoscale",
     "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
     "Mount.volume_copies", "Mount.volume_copy_every", "Mount.volume_copy_pause", "Mount.volume_lease",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",
@@ -300,7 +301,7 @@ def _scalar(given: Given, key: str, field: FieldDescriptor) -> Any:
             return given.text(key)
         case FieldDescriptor.CPPTYPE_BOOL:
             return given.flag(key)
-        case FieldDescriptor.CPPTYPE_FLOAT:
+        case FieldDescriptor.CPPTYPE_FLOAT | FieldDescriptor.CPPTYPE_DOUBLE:
             return given.ratio(key)
     return given.number(key, PORTS if field.name.endswith("port") else _RANGES.get(field.type, _INT64))
 

@@ -10,6 +10,7 @@ from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.specs_pb2 import TaskSpec
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import ConfigChange, ConfigReference, RestartPolicy, TaskState
 
 # The author of the record (`Task.decisions`) of a task that ended with its service (`service stop`).
@@ -140,7 +141,7 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
     last: dict[int | str, Task] = {}
     for task in tasks:
         place = place_of(task)
-        if place in wanted or task.desired_state == TaskState.TASK_STATE_REMOVE:
+        if place in wanted or task.desired_state == TaskState.TASK_STATE_REMOVE or not is_replica(task):
             continue
         if place not in last or _age(task) > _age(last[place]):
             last[place] = task

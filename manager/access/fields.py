@@ -28,8 +28,14 @@ def _names(table: Mapping[str, str]) -> frozenset[str]:
 
 OPERATING = _names(
     {
-        "ServiceSpec": "replicated global replicated_job global_job update rollback rebalance stopped sleep_after",
+        "ServiceSpec": """
+            replicated global replicated_job global_job update rollback rebalance stopped sleep_after
+            autoscale canary
+        """,
         "ReplicatedService": "replicas",
+        "Autoscale": "min_replicas max_replicas target_cpu target_requests down_after",
+        "CanaryConfig": "steps min_requests too_few max_errors max_latency",
+        "CanaryConfig.Step": "percent duration",
         "ReplicatedJob": "max_concurrent total_completions",
         "UpdateConfig": "parallelism delay failure_action monitor max_failure_ratio order deadline",
         "TaskSpec": "restart force_update",
@@ -40,7 +46,8 @@ OPERATING = _names(
 )
 ORDINARY = _names(
     {
-        "ServiceSpec": "annotations task schedule muted endpoint depends_on backups balance lost_after",
+        "ReleaseConfig": "command timeout",
+        "ServiceSpec": "annotations task schedule muted release endpoint depends_on backups balance lost_after",
         "LostAfter": "duration never",
         "Schedule": "cron time_zone overlap time_limit catch_up",
         "BackupPlan": """

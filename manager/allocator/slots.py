@@ -11,9 +11,10 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.allocator.networks import Networks
 from flota.manager.store import ReadTables
+from flota.specs.replicas import replicas_of
 from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, SlotAddresses, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import NetworkAttachmentConfig, NodeState
 
 # (slot, network)
@@ -116,9 +117,7 @@ class KeptAddresses:
         keeping = list(_keeping(service))
         if not keeping:
             return {}
-        replicated = service.spec.replicated
-        replicas = replicated.replicas if replicated.HasField("replicas") else 1
-        slots = {*range(1, replicas + 1), *self._slots_in_use(service)}
+        slots = {*range(1, replicas_of(service) + 1), *self._slots_in_use(service)}
         return {
             (slot, attachment.target): list(attachment.addresses)
             for attachment in keeping
@@ -127,7 +126,7 @@ class KeptAddresses:
         }
 
     def _slots_in_use(self, service: Service) -> Iterator[int]:
-        return (task.slot for task in self._tables.tasks.by("service", service.id) if task.slot)
+        return (task.slot for task in self._tables.tasks.by("service", service.id) if task.slot and is_replica(task))
 
 
 def _keeping(service: Service) -> Iterable[NetworkAttachmentConfig]:

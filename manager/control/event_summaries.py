@@ -12,6 +12,7 @@ from typing import TypeVar
 from flota.manager.control import volume_events
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import BackupObject, StackObject, StoreObject
+from flota.specs.replicas import replicas_of
 from flota.specs.schedules import run_name, state_word
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
@@ -152,8 +153,10 @@ def _service(service: Service, old: StoreObject | None) -> dict[str, str] | None
             old,
             service,
             {
-                "replicas": lambda each: _number(each.spec.replicated.replicas, each.spec.HasField("replicated")),
+                "replicas": lambda each: _number(replicas_of(each), each.spec.HasField("replicated")),
                 "image": lambda each: each.spec.task.container.image,
+                "canary": lambda each: f"{each.gate.percent}%",
+                "verdict": lambda each: each.gate.verdict,
                 "updatestate": lambda each: _word(UpdateStatus.State.Name(each.update_status.state), "STATE_"),
             },
         )

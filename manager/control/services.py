@@ -15,6 +15,7 @@ from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
+from flota.specs.replicas import replicas_of
 from flota.specs.rules.task import OVER_NODES, unknown_keys
 from flota.specs.schedules import schedule_warnings
 from flota.v1.control_pb2 import (
@@ -28,6 +29,8 @@ from flota.v1.control_pb2 import (
     ListServiceStatusesResponse,
     PauseUpdateRequest,
     PauseUpdateResponse,
+    PromoteUpdateRequest,
+    PromoteUpdateResponse,
     RemoveServiceRequest,
     RemoveServiceResponse,
     ResumeUpdateRequest,
@@ -98,6 +101,13 @@ class Services(ControlBase):
         changed = await self._operate(lambda tx, op: runs.run_now(tx, op, request.service_id))
         return RunServiceResponse(service=shown_service(changed))
 
+    async def PromoteUpdate(self, request: PromoteUpdateRequest, context: Any) -> PromoteUpdateResponse:
+        """Accept a service's canary. Raises NotFound, FailedPrecondition (there is none)."""
+        changed = await self._operate(
+            lambda tx, op: services.promote_update(tx, op, request.service_id, request.one_step)
+        )
+        return PromoteUpdateResponse(service=shown_service(changed))
+
     async def ResolveImage(self, request: ResolveImageRequest, context: Any) -> ResolveImageResponse:
         """The digest of a tag, for clients on other machines. Raises InvalidArgument, and the registry's errors."""
         await self._fresh()
@@ -152,6 +162,18 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
         return services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
     spec = spec_of("service", request)
     return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)
+    _check_not_scaled(find(tx.services, "service", request.service_id), spec)
+    return services.update_service(tx, op, request.service_id, spec, request.version)
+
+
+def _check_not_scaled(stored: Service, spec: ServiceSpec) -> None:
+    """A number of replicas would have no effect beside autoscaling. Raises FailedPrecondition."""
+    old, new = stored.spec.autoscale, spec.autoscale
+    if old.max_replicas and new.max_replicas and spec.replicated.replicas != stored.spec.replicated.replicas:
+        raise FailedPrecondition(
+            f"the replicas of service {spec.annotations.name} follow its load, and are {replicas_of(stored)} now: "
+            "change --replicas-min or --replicas-max, or end that with --replicas-max 0"
+        )
 
 
 def _warnings(spec: ServiceSpec) -> list[str]:

@@ -7,9 +7,11 @@ For a job these are the tasks of its current run that are under way; what has co
 from collections.abc import Callable, Collection
 
 from flota.specs.defaults import mode_of
+from flota.specs.replicas import replicas_of
 from flota.specs.service_tasks import given_up, is_idle, is_job, is_outdated
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeState, TaskState
 
 
@@ -28,7 +30,7 @@ def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str]
     # By spec version: tasks that were made from the same one are alike.
     outdated: dict[int, bool] = {}
     for task in tasks:
-        if job and task.job_iteration.index != iteration:
+        if (job and task.job_iteration.index != iteration) or not is_replica(task):
             continue
         state = task.status.state
         wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
@@ -51,7 +53,7 @@ def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str]
         case _ if job:
             desired = under_way
         case "replicated":
-            desired = service.spec.replicated.replicas
+            desired = replicas_of(service)
         case "global":
             desired = len(places)
         case _:

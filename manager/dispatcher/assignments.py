@@ -283,7 +283,7 @@ class Assignments:
             known = peers.get(task.id)
             if known is None or known.peer != peer:
                 peers[task.id] = AssignmentChange(action=_UPDATE, peer=peer)
-                withdrawn = known is not None and known.peer.ready and not peer.ready
+                withdrawn = known is not None and _is_used(known.peer) and not _is_used(peer)
                 self._touch_peer(peer.network_id, task.id, Urgency.WITHDRAWN if withdrawn else Urgency.SPREAD)
 
     def _gets_traffic(self, task: Task) -> bool:
@@ -306,7 +306,7 @@ class Assignments:
             return
         if not peers:
             del self._peers[network_id]
-        self._touch_peer(network_id, task_id, Urgency.WITHDRAWN if known.peer.ready else Urgency.SPREAD)
+        self._touch_peer(network_id, task_id, Urgency.WITHDRAWN if _is_used(known.peer) else Urgency.SPREAD)
 
     def _touch_peer(self, network_id: str, task_id: str, urgency: Urgency) -> None:
         holders = self._holders.get(("network", network_id))
@@ -425,6 +425,10 @@ class Assignments:
         self._doors.set_service(service.id, bool(service.spec.routes))
 
 
+def _is_used(peer: NetworkPeer) -> bool:
+    return peer.ready or peer.canary
+
+
 def _is_assigned(task: Task) -> bool:
     return bool(task.node_id) and task.status.state >= TaskState.TASK_STATE_ASSIGNED
 
@@ -451,6 +455,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
         or old.endpoint != new.endpoint
         or old.networks != new.networks
         or old.spec != new.spec
+        or old.measured != new.measured
     )
 
 

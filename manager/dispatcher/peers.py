@@ -7,7 +7,7 @@ from flota.specs.task_templates import expand
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_set_aside, task_name
+from flota.v1.task_states import is_canary, is_replica, is_set_aside, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
 
@@ -25,7 +25,7 @@ def is_ready(task: Task) -> bool:
 def is_starting(task: Task) -> bool:
     """Whether the task is to run, but is not ready: members of a cluster must find each other to become healthy."""
     is_to_run = TaskState.TASK_STATE_READY < task.desired_state <= TaskState.TASK_STATE_COMPLETE
-    return is_to_run and not is_ready(task)
+    return is_to_run and is_replica(task) and not is_ready(task)
 
 
 def as_sent(task: Task) -> Task:
@@ -75,7 +75,8 @@ def peers_of(
                 addresses=attachment.addresses,
                 node_id=task.node_id,
                 vtep=endpoint.vtep,
-                ready=ready,
+                ready=ready and is_replica(task),
+                canary=ready and is_canary(task),
                 starting=starting,
                 hostname=hostname,
                 tunnel_keys=endpoint.keys if is_encrypted(attachment.network_id) else (),
@@ -122,4 +123,6 @@ def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
             balance=service.spec.balance,
             routes=service.spec.routes if network_id == ingress else (),
             sleep_after=sleep_after if network_id == ingress else None,
+            measured=network_id == ingress and bool(service.spec.autoscale.target_requests or service.gate.stage),
+            canary_percent=service.gate.percent if network_id == ingress else 0,
         )

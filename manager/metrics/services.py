@@ -35,6 +35,8 @@ class ServiceMetrics:
         self._running = gauge("replicas_running", "Tasks of a service that run and are to run.")
         self._update = gauge("update_state", "1 for the state that the service's newest update is in.", "state")
         self._schedules = ScheduleMetrics(registry)
+        self._canary = gauge("canary_ratio", "Share of its routes' requests that a service's canary gets.")
+        self._most = gauge("replicas_max", "Most replicas of a service that follows its load; else 0.")
         # By service id: the labels under which it is shown, those of the update last.
         self._shown: dict[str, tuple[str, ...]] = {}
         self._changed: dict[str, None] = {}
@@ -80,8 +82,8 @@ class ServiceMetrics:
             labels += (_update_state(service),)
         before = self._shown.get(service_id, ())
         if before and before != labels:
-            self._desired.remove(*before[:-1])
-            self._running.remove(*before[:-1])
+            for gauge in (self._desired, self._running, self._canary, self._most):
+                gauge.remove(*before[:-1])
             if before[-1]:
                 self._update.remove(*before)
             del self._shown[service_id]
@@ -90,6 +92,8 @@ class ServiceMetrics:
         status = status_of(service, self._store.tasks.by("service", service_id), self._store.nodes.get)
         self._desired.labels(*labels[:-1]).set(status.desired_tasks)
         self._running.labels(*labels[:-1]).set(status.running_tasks)
+        self._canary.labels(*labels[:-1]).set(service.gate.percent / 100)
+        self._most.labels(*labels[:-1]).set(service.spec.autoscale.max_replicas)
         if labels[-1]:
             self._update.labels(*labels).set(1)
         self._shown[service_id] = labels

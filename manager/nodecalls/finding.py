@@ -6,7 +6,7 @@ from flota.manager.operations.lookup import find
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal, short_name, task_name
+from flota.v1.task_states import is_replica, is_terminal, short_name, slot_name, task_name
 from flota.v1.types_pb2 import TaskState
 
 _STARTING = TaskState.TASK_STATE_STARTING
@@ -21,7 +21,7 @@ def running_task(tables: ReadTables, wanted: str) -> Task:
         return _running(task)
     service = _service(tables, wanted)
     if service is not None:
-        return _first(tables.tasks.by("service", service.id), f"service {wanted}")
+        return _first(list(filter(is_replica, tables.tasks.by("service", service.id))), f"service {wanted}")
     name, _, place = wanted.rpartition(".")
     service = _service(tables, name) if name else None
     if service is not None:
@@ -29,7 +29,7 @@ def running_task(tables: ReadTables, wanted: str) -> Task:
         there = [
             one
             for one in tables.tasks.by("service", service.id)
-            if (str(one.slot) == place if one.slot else one.node_id in nodes)
+            if (slot_name(one.slot) == place if one.slot else one.node_id in nodes)
         ]
         if not there:
             raise NotFound(f"service {name} has no task {place}")

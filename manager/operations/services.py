@@ -13,6 +13,7 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.operations import runs
 from flota.manager.operations.admission import check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
+from flota.manager.operations.load import keep_scale
 from flota.manager.operations.logins import login_for
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
@@ -24,15 +25,17 @@ from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.volumes import check_volume_options
-from flota.manager.orchestrator import update_status
+from flota.manager.orchestrator import gate_status, update_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
+from flota.specs.canaries import comparison
 from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rules.routes import route_key
 from flota.specs.service_tasks import is_job, is_outdated, is_scheduled
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_wanted
 from flota.v1.types_pb2 import Mount, UpdateStatus, Version
@@ -64,6 +67,7 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
     runs.follow_spec(tx, op, service, None)
     if is_job(service):
         _begin_run(service, op.now())
+    gate_status.close(service)
     tx.create(service)
     record(tx, service, "created", op.now())
     return service
@@ -80,6 +84,12 @@ def update_service(
     """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
 
     `as_given` comes from Docker's API, which shows every update: that one is noted, but the target of a rollback stays.
+    *,
+    goes_back: bool = False,
+) -> Service:
+    """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
+
+    `goes_back`: the spec has run before, and passes no gate.
 
     Raises what `create_service` raises, OutOfSequence, Unsupported (another name or mode), FailedPrecondition.
     """
@@ -110,6 +120,10 @@ def update_service(
         changed = _with_update_status(changed, stored, op.now())
     if changed.spec != stored.spec:
         _begin_update(tx, op, changed, stored)
+        if goes_back:
+            update_status.leave_gate(changed)
+        elif gate_status.is_new_version(stored.spec, changed.spec):
+            gate_status.close(changed)
         record(tx, stored, "created", seconds(stored.meta.created_at))
         record(tx, changed, "updated", op.now())
     tx.update(changed)
@@ -142,7 +156,7 @@ def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
     tx.check_level("pausing an update", 4)
     service = stored
     if not update_status.is_under_way(stored):
-        if not _is_about_to_update(tx, stored):
+        if not _is_about_to_update(tx, stored) and not gate_status.is_closed(stored):
             raise FailedPrecondition(f"service {stored.spec.annotations.name} has no update in progress to pause")
         service = update_status.begun(stored, "update in progress", op.now())
     changed = update_status.paused(service, op.now())
@@ -170,10 +184,26 @@ def resume_update(tx: Transaction, op: Operation, reference: str) -> Service:
     return changed
 
 
+def promote_update(tx: Transaction, op: Operation, reference: str, one_step: bool) -> Service:
+    """Accept a service's canary, or only its present step. Raises NotFound, FailedPrecondition."""
+    service = _stored(tx, op, "PromoteUpdate", reference)
+    name, gate = service.spec.annotations.name, service.gate
+    if gate.stage != Gate.STAGE_CANARY:
+        why = "its release command has not succeeded" if gate.stage else "it has none"
+        raise FailedPrecondition(f"the canary of service {name} cannot be promoted: {why}")
+    if update_status.is_paused(service):
+        service = update_status.resumed(service, op.now())
+    step = gate.step + 1 if one_step else len(service.spec.canary.steps)
+    changed = gate_status.at_step(service, step, f"promoted by a user: {comparison(gate)}", op.now())
+    tx.update(changed)
+    return changed
+
+
 def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Service) -> None:
     # A sleeping service wakes, so that the user sees at once whether the change works.
     changed.ClearField("asleep_since")
     changed.ClearField("repeated_spec_version")
+    keep_scale(changed, stored)
     if not _keeps_rollback_target(tx, op, changed.spec, stored):
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
@@ -191,7 +221,8 @@ def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, st
 
     A failed update rolls back by itself, so a caller who could make it fail needs the right to that target.
     """
-    if not stored.HasField("previous_spec") or stored.update_status.state not in _NOT_COMPLETED:
+    is_completed = stored.update_status.state not in _NOT_COMPLETED and not gate_status.is_closed(stored)
+    if not stored.HasField("previous_spec") or is_completed:
         return False
     if spec.update == stored.spec.update and not first_difference(spec, stored.spec):
         return True
@@ -235,6 +266,9 @@ def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: 
     changed.ClearField("update_status")
     changed.ClearField("repeated_spec_version")
     if stored.update_status.state == UpdateStatus.STATE_PAUSED:
+    keep_scale(changed, stored)
+    update_status.leave_gate(changed)
+    if stored.update_status.state == UpdateStatus.STATE_PAUSED or gate_status.is_closed(stored):
         # A rollback does not go back to what has failed; `rollback --to` still can.
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")

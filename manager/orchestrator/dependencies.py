@@ -9,9 +9,10 @@ alone whatever becomes of what it depends on: restarts and more replicas do not 
 from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
+from flota.specs.replicas import replicas_of
 from flota.specs.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
 
 _JOBS = ("replicated_job", "global_job")
@@ -70,8 +71,7 @@ def _is_met(other: Service, condition: "Dependency.Condition.ValueType", tables:
     if mode == "replicated_job":
         return len(there) >= other.spec.replicated_job.total_completions
     if mode == "replicated":
-        replicated = other.spec.replicated
-        return len(there) >= (replicated.replicas if replicated.HasField("replicas") else 1)
+        return len(there) >= replicas_of(other)
     wanted = {
         node.id
         for node in tables.nodes
@@ -87,7 +87,7 @@ def _places(other: Service, condition: "Dependency.Condition.ValueType", tables:
     for task in tables.tasks.by("service", other.id):
         if job and task.job_iteration.index != other.job_status.iteration.index:
             continue
-        if not _is_there(task, condition, job, other):
+        if not is_replica(task) or not _is_there(task, condition, job, other):
             continue
         if not is_terminal(task) and is_gone(task, tables.nodes.get(task.node_id)):
             continue

@@ -6,7 +6,7 @@ scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/g
 
 from flota.manager.availability import availability
 from flota.manager.orchestrator import update
-from flota.manager.orchestrator.own_spec import awaits_update
+from flota.manager.orchestrator.own_spec import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
@@ -20,6 +20,7 @@ def decide(service: Service, world: World) -> Decision:
     slots = by_slot(service, world.tables.tasks.by("service", service.id), per_node=True)
     live, at_rest = [], []
     constraints = service.spec.task.placement.constraints
+    version = version_for_new_slots(service, world.tables)
     for node in world.tables.nodes:
         slot = slots.pop(node.id, None)
         fits = node_fits(constraints, node) or (slot is not None and awaits_update(service, slot.live, node))
@@ -37,8 +38,9 @@ def decide(service: Service, world: World) -> Decision:
                 reconcile(service, slot, world, decision)
             continue
         if slot is None or not slot.live:
-            why = f"{node.description.hostname or node.id} takes tasks and fulfils the constraints"
-            decision.groups.append(fill(service, node.id, world, node.id, why))
+            if version is not None and node_fits(version.spec.task.placement.constraints, node):
+                why = f"{node.description.hostname or node.id} takes tasks and fulfils the constraints"
+                decision.groups.append(fill(version, node.id, world, node.id, why))
             continue
         live.append(slot)
         if not reconcile(service, slot, world, decision):

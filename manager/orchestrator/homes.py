@@ -15,6 +15,7 @@ from flota.manager.scheduler import homes
 from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
+from flota.specs.replicas import most_replicas
 from flota.specs.volume_writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
@@ -121,7 +122,7 @@ class Homes(WatchLoop):
         if removed or not _is_live(task):
             self._touch_homes("node", task.node_id)
             service = self._store.services.get(task.service_id)
-            if service is not None and service.spec.replicated.replicas <= 1:
+            if service is not None and most_replicas(service.spec) <= 1:
                 self._touch_service(service)
             else:
                 self._tasks |= {one.id: None for one in self._store.tasks.by("slot", (task.service_id, task.slot))}

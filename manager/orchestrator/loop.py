@@ -11,7 +11,16 @@ from random import Random
 
 from flota.manager.clock import Clock
 from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
-from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, returned, runs, update_status
+from flota.manager.orchestrator import (
+    dependencies,
+    gate,
+    global_services,
+    jobs,
+    replicated,
+    returned,
+    runs,
+    update_status,
+)
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.equipment import Equipment
 from flota.manager.orchestrator.own_spec import updated_in_place
@@ -23,7 +32,7 @@ from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.task_states import is_replica, is_set_aside, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -81,7 +90,9 @@ def decide(service_id: str, world: World) -> Decision:
             service = update_status.without_tasks(service, world.now)
     else:
         decide_mode = runs.decide if is_scheduled(service) else _MODES[mode_of(service.spec)]
-        decision = decide_mode(service, replace(world, held=waiting, undecided=undecided))
+        own = replace(world, held=waiting, undecided=undecided)
+        decision = decide_mode(service, own)
+        gate.decide(service, own, decision)
     if service is not before and not any(isinstance(each, Service) for g in decision.groups for each in g.update):
         decision.groups.append(Group(service.id, update=[service]))
     _update_in_place(service, tasks, world, decision)
@@ -316,7 +327,7 @@ class Orchestrator(WatchLoop):
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
         )
-        if ended or awaited or contested or decided:
+        if ended or awaited or contested or decided or not is_replica(task):
             self._touch(task.service_id)
 
     def _note_move(self, task: Task) -> None:
@@ -339,7 +350,7 @@ class Orchestrator(WatchLoop):
         matters = not isinstance(old, Node) or event.kind != StoreAction.KIND_UPDATE or is_news_for_tasks(old, node)
         for task in self._store.tasks.by("node", node.id):
             # Where a task moves to has to be ready.
-            if matters or task.moves or is_set_aside(task):
+            if matters or task.moves or is_set_aside(task) or not is_replica(task):
                 self._touch(task.service_id)
         if matters:
             for service_id in self._unplaced_moves.values():

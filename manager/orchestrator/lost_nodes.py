@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from flota.manager.availability import is_given_up, is_restarting
 from flota.manager.clock import seconds
+from flota.specs.replicas import replicas_of
 from flota.specs.service_tasks import is_job
 from flota.specs.task_templates import expand
 from flota.specs.volume_copies import lease_of
@@ -25,7 +26,7 @@ SINGLE_LOST_AFTER = 15.0
 
 def has_several_replicas(service: Service) -> bool:
     """Whether the service is made to run side by side with itself."""
-    return not is_job(service) and (service.spec.HasField("global") or service.spec.replicated.replicas > 1)
+    return not is_job(service) and (service.spec.HasField("global") or replicas_of(service) > 1)
 
 
 def _awaited_volume(service: Service, cluster: Cluster | None) -> str:

@@ -137,7 +137,7 @@ def _why(service: Service, old: Task, world: World) -> str:
 def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> list[Group]:
     """An update has a second task in the slot. It ends what it began, unless it has failed, or is held without room."""
     tried = [task for task in slot.live if task is not old]
-    if not has_failed(service) and not (is_paused(service) and all(map(has_no_room, tried))):
+    if not (has_failed(service) or service.gate.stage) and not (is_paused(service) and all(map(has_no_room, tried))):
         return []
     return drop(service, tried, _SHUTDOWN, world, f"its update is paused, and {short(old.id)} has to move", MOVE)
 

@@ -7,10 +7,12 @@ no restart (configs, constraints that the node fulfils) reach a task in place.
 
 from collections.abc import Iterable
 
+from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
 from flota.specs.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState, UpdateStatus
 
 _GOING_BACK = (UpdateStatus.STATE_ROLLBACK_STARTED, UpdateStatus.STATE_ROLLBACK_PAUSED)
@@ -57,6 +59,19 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
     return former
 
 
+def version_for_new_slots(service: Service, tables: ReadTables) -> Service | None:
+    """The service from which further replicas are made: the old version while the new one has to pass its gate.
+
+    None if they must wait for that, because there is no old version that could be made.
+    """
+    if not service.gate.stage:
+        return service
+    tasks = (task for task in tables.tasks.by("service", service.id) if is_replica(task))
+    old = max(tasks, key=lambda task: (task.spec_version == service.previous_spec_version, serves(task)), default=None)
+    version = version_for(service, old, tables) if old is not None else service
+    return None if version is service else version
+
+
 def _host_ports(endpoint: EndpointSpec) -> list[PortConfig]:
     return [port for port in endpoint.ports if port.publish_mode == PortConfig.PUBLISH_MODE_HOST]
 
@@ -75,6 +90,11 @@ def updated_in_place(service: Service, task: Task, tables: ReadTables) -> Task |
     """A copy with the service's configs and constraints, if the task needs nothing else; None if it has them."""
     if task.desired_state > TaskState.TASK_STATE_RUNNING:
         return None
+    if task.measured != (is_replica(task) and bool(service.spec.autoscale.target_cpu)):
+        measured = Task()
+        measured.CopyFrom(task)
+        measured.measured = not task.measured
+        return updated_in_place(service, measured, tables) or measured
     wanted = service.spec.task
     configs = takes_configs(service, task)
     constraints = task.spec.placement.constraints != wanted.placement.constraints

@@ -64,7 +64,7 @@ def settled(service: Service, tables: ReadTables) -> bool:
         return False
     if any(mount.volume_node_affinity for mount in service.spec.task.container.mounts):
         return False
-    if service.update_status.state in _BUSY or service.update_status.paused_by_user:
+    if service.update_status.state in _BUSY or service.update_status.paused_by_user or service.gate.stage:
         return False
     tasks = tables.tasks.by("service", service.id)
     if any(follows_volumes(task, tables) for task in tasks):

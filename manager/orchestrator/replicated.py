@@ -5,19 +5,15 @@ manager/orchestrator/replicated.
 """
 
 from flota.manager.orchestrator import migration, update
+from flota.manager.orchestrator.own_spec import version_for_new_slots
 from flota.manager.orchestrator.scale_down import keep_order
 from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
+from flota.specs.replicas import replicas_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 
 # Slots that one decision fills: a tenth of a second's work. The next one goes on.
 AT_ONCE = 2000
-
-
-def replicas_of(service: Service) -> int:
-    """How many slots the service wants."""
-    replicated = service.spec.replicated
-    return replicated.replicas if replicated.HasField("replicas") else 1
 
 
 def decide(service: Service, world: World) -> Decision:
@@ -27,14 +23,14 @@ def decide(service: Service, world: World) -> Decision:
     live = [slot for slot in slots.values() if slot.live]
     dead = {slot.key: slot for slot in slots.values() if not slot.live}
     missing = replicas_of(service) - len(live)
-    if missing > 0:
+    if missing > 0 and (version := version_for_new_slots(service, world.tables)) is not None:
         if missing > AT_ONCE:
             missing = AT_ONCE
             decision.wake(world.now)
         for key in lowest_free({slot.key for slot in live}, missing):
             dead.pop(key, None)
             why = f"{replicas_of(service)} replicas are wanted, and slot {key} had no task"
-            decision.groups.append(fill(service, key, world, why=why))
+            decision.groups.append(fill(version, key, world, why=why))
     elif missing < 0:
         ordered = keep_order(service, live, world)
         live, cut = ordered[:missing], ordered[missing:]

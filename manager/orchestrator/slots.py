@@ -45,7 +45,7 @@ from flota.specs.restart_policy import STABLE_AFTER
 from flota.specs.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
 from flota.specs.volume_writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.task_states import is_replica, is_set_aside, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
 
 Key = int | str
@@ -118,7 +118,7 @@ def by_slot(service: Service, tasks: Iterable[Task], per_node: bool) -> dict[Key
     """
     slots: dict[Key, Slot] = {}
     for task in tasks:
-        if task.desired_state == TaskState.TASK_STATE_REMOVE:
+        if task.desired_state == TaskState.TASK_STATE_REMOVE or not is_replica(task):
             continue
         key: Key = task.node_id if per_node else task.slot
         slot = slots.get(key)

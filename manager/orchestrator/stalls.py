@@ -39,9 +39,7 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     if not to_do:
         return None
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
-        # A deadline that the user chose also bounds the wait for a job.
-        since = max(began, _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline")))
-        return Stall(f"it waited {duration(plan.deadline)} for {world.held}", since, plan.deadline)
+        return stall_for_others(service, plan, world)
     silent = [node for slot in to_do if (node := _silent_node(slot, world)) is not None]
     # A slot where nothing runs takes its share of the parallelism, and may hold up all others.
     in_the_way = any(_silent_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
@@ -51,6 +49,14 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
     name = silent[0].description.hostname or silent[0].id
     limit = deadline_in_silence(service, plan, world)
     return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
+
+
+def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
+    """Of an update that waits for the services that it depends on."""
+    # A deadline that the user chose also bounds the wait for a job.
+    progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
+    since = max(seconds(service.update_status.started_at), progress)
+    return Stall(f"it waited {duration(plan.deadline)} for {world.held}", since, plan.deadline)
 
 
 def _last_progress(service: Service, world: World, with_jobs: bool) -> float:

@@ -38,6 +38,7 @@ def new_task(
         node_id=node_id,
         service_annotations=service.spec.annotations,
         desired_state=desired,
+        measured=bool(service.spec.autoscale.target_cpu),
     )
     task.status.state = TaskState.TASK_STATE_NEW
     task.status.timestamp.CopyFrom(timestamp(now))

@@ -12,13 +12,14 @@ each slot went.
 - More failed or late slots than `max_failure_ratio` of those concerned: pause, or go back to the previous spec. A
   rollback that fails pauses; it is never rolled back.
 - An update is completed only if no slot kept the old version, and the new one ran for the monitor time.
+- A version that has yet to pass its service's gate replaces nothing (gate.py).
 - While a user holds an update, the slots that were begun are finished and no others are begun.
 
 Semantics: SwarmKit's manager/orchestrator/update.
 """
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator import replacement, standby, update_status
+from flota.manager.orchestrator import gate_status, replacement, standby, update_status
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import UPDATE, short
 from flota.manager.orchestrator.migration import is_changing, pair_of
@@ -49,7 +50,7 @@ _CLOCK_ROUNDING = 0.001
 
 def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
     """Add to `decision` what the update needs next. `live` are all slots, `at_rest` those that nothing else changes."""
-    if update_status.has_failed(service):
+    if update_status.has_failed(service) or gate_status.is_closed(service):
         decision.groups += [group for slot in at_rest for group in replacement.withdraw(service, slot, world)]
         return
     live = [slot for slot in live if not _is_away(slot, world)]

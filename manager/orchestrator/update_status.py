@@ -3,6 +3,7 @@
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
 from flota.v1.types_pb2 import UpdateStatus
 
 # In progress → paused.
@@ -86,6 +87,7 @@ def failed(service: Service, because: str, failure: str, task_id: str, now: floa
         changed.spec_version.CopyFrom(service.previous_spec_version)
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")
+        leave_gate(changed)
     else:
         changed = _in_state(service, _PAUSED[service.update_status.state], f"{_noun(service)} paused {because}", now)
     changed.update_status.failure = failure
@@ -109,8 +111,16 @@ def resumed(service: Service, now: float) -> Service:
         status.retried_at.CopyFrom(timestamp(now))
         status.failure = status.failed_task_id = ""
         status.ClearField("prefetch")
+        if service.gate.stage:
+            changed.gate.CopyFrom(Gate(stage=service.gate.stage, attempt=service.gate.attempt + 1))
     status.paused_by_user = False
     return changed
+
+
+def leave_gate(service: Service) -> None:
+    """For a service that is being rolled back: the version to which it returns need not pass again."""
+    if service.gate.stage:
+        service.gate.stage, service.gate.percent = Gate.STAGE_OPEN, 0
 
 
 def _goes_back(service: Service) -> bool:

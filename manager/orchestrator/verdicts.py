@@ -24,7 +24,7 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.service_tasks import has_done_its_work, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
-from flota.v1.task_states import is_set_aside, is_terminal, short_name
+from flota.v1.task_states import is_set_aside, is_terminal, short_name, slot_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
@@ -191,7 +191,7 @@ def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
     task = verdict.task
     node = world.node(task.node_id)
     host = node.description.hostname or node.id if node is not None else ""
-    name = f"task {task.service_annotations.name}.{task.slot or host}"
+    name = f"task {task.service_annotations.name}.{slot_name(task.slot) or host}"
     if task.slot and host:
         name += f" on {host}"
     if verdict.outcome is Outcome.LOST and (is_terminal(task) or node is None or is_heard(node) or is_given_up(node)):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
+from flota.specs import release_settings
 from flota.specs.errors import SpecError
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
@@ -59,6 +60,7 @@ SERVICE: Table = {
     "schedule": ("x-flota", ""),
     "schedule.cron": ("x-flota.schedule", ""),
     **{f"schedule.{key}": (f"x-flota.{key}", "") for key in ("time_zone", "time_limit", "catch_up")},
+    **{each.field: (f"x-flota.{each.name}", "") for each in release_settings.SETTINGS},
     "lost_after": ("x-flota.lost_after", ""),
     "sleep_after": ("x-flota.sleep_after", ""),
     "task.container": ("", ""),

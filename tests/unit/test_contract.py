@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
+from flota.rpc import contract
 from flota.v1 import auth_pb2
 
 PROTO = Path(__file__).resolve().parents[2] / "proto"
@@ -60,6 +61,7 @@ def test_every_call_says_who_may_make_it(method: MethodDescriptor) -> None:
     callers = options.Extensions[auth_pb2.authorization].callers
     assert callers
     assert auth_pb2.CALLER_UNSPECIFIED not in callers
+    assert f"/{method.containing_service.full_name}/{method.name}" in contract.methods()
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)

@@ -12,6 +12,8 @@ _LAZY = {
     "scale": Lazy("flota.cli.commands.service_scale", "scale", "Set the number of replicas of services"),
     "rollback": Lazy("flota.cli.commands.service_scale", "rollback", "Go back to a service's previous spec"),
     "pause": Lazy("flota.cli.commands.service_pause", "pause", "Hold the update of services"),
+    "promote": Lazy("flota.cli.commands.service_promote", "promote", "Accept the canary of a service"),
+    "abort": Lazy("flota.cli.commands.service_promote", "abort", "Give up the unfinished update of a service"),
     "resume": Lazy("flota.cli.commands.service_pause", "resume", "Go on with the paused update of services"),
     "ls": Lazy("flota.cli.commands.service_ls", "ls", "List services"),
     "ps": Lazy("flota.cli.commands.service_ps", "ps", "List the tasks of services"),

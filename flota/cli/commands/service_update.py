@@ -37,6 +37,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     from flota.cli.service.following import FollowOptions, change
     from flota.cli.service.references import fill_in
     from flota.client.image_pins import pin
+    from flota.specs.replicas import replicas_of
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["standstill"])
@@ -56,6 +57,8 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
     warnings: list[str] = []
     flags["env_add"] = read_environment((), flags["env_add"], os.environ, "--env-add")
     spec = changed_spec(found.spec, flags, network_ids)
+    if found.spec.autoscale.max_replicas and not spec.autoscale.max_replicas and flags["replicas"] is None:
+        spec.replicated.replicas = replicas_of(found)
     await fill_in(session, spec)
     if any(flags.get(f"{where}label_{how}") for where in ("", "container_") for how in ("add", "rm")):
         from flota.client.routes import follow_labels

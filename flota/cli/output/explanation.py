@@ -6,13 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from flota.cli.output.tables import align
 from flota.client.human import since
+from flota.client.releases import release_facts
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
 from flota.specs.service_tasks import at_rest, is_asleep
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import short_name
+from flota.v1.task_states import short_name, slot_name
 from flota.v1.types_pb2 import Decision, TaskState, UpdateStatus
 
 _MOST_NODES = 50
@@ -55,13 +56,14 @@ def _service(service: Service) -> Iterable[str]:
         yield f"update: {state}: {service.update_status.message}"
         if service.update_status.failure:
             yield f"failure: {service.update_status.failure}"
+    yield from (f"{topic}: {text}" for topic, text in release_facts(service))
     if service.HasField("rebalance_asked"):
         yield f"rebalance: under way, asked for {since(service.rebalance_asked).lower()}"
     yield from _decisions(service.decisions)
 
 
 def _task(task: Task, names: Mapping[str, str]) -> str:
-    place = task.slot or names.get(task.node_id, task.node_id)
+    place = slot_name(task.slot) or names.get(task.node_id, task.node_id)
     where = f" on {names.get(task.node_id, task.node_id)}" if task.node_id else ""
     status = task.status
     state = short_name(status.state).lower() + (", not ready" if status.unready else "")

@@ -8,6 +8,8 @@ from flota.cli.output.pretty import Lines
 from flota.client.human import capital, since
 from flota.client.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
+from flota.specs.release_values import texts_of
+from flota.specs.replicas import replicas_of
 from flota.specs.schedules import schedule_facts
 from flota.specs.service_tasks import is_asleep
 from flota.specs.syntax.backups import plan_text
@@ -42,7 +44,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
     lines.field("Service Mode", mode_words(service).title())
     mode = spec.WhichOneof("mode")
     if mode in (None, "replicated"):
-        lines.field("Replicas", spec.replicated.replicas, 1)
+        lines.field("Replicas", replicas_of(service), 1)
+        lines.some("Because", service.scale.reason if spec.autoscale.max_replicas else "", 1)
     elif mode == "replicated_job":
         lines.field("Max Concurrent", spec.replicated_job.max_concurrent, 1)
         lines.field("Total Completions", spec.replicated_job.total_completions, 1)
@@ -56,6 +59,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
         lines.field("Sleeps After", format_duration(nanoseconds_of(spec.sleep_after)))
     if is_asleep(service):
         lines.field("Asleep", since(service.asleep_since))
+    for setting, text in texts_of(spec):
+        lines.field(setting.name.replace("_", " ").title().replace("Cpu", "CPU"), text)
     lines.some("Waits For", service.waits_for)
     for plan in spec.backups:
         lines.field("Backup", plan_text(plan))
@@ -102,7 +107,7 @@ def _update_status(lines: Lines, service: Service, updated: int) -> None:
     lines.some("Message", status.message, 1)
     lines.some("Failure", status.failure, 1)
     if status.state not in _DONE:
-        of = f" of {service.spec.replicated.replicas}" if service.spec.HasField("replicated") else ""
+        of = f" of {replicas_of(service)}" if service.spec.HasField("replicated") else ""
         lines.field("Progress", f"{updated}{of} tasks are up to date", 1)
 
 

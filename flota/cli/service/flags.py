@@ -13,7 +13,9 @@ from flota.cli.service.lists import change_lists
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import choice, read_flag, set_scalars
 from flota.client.services import set_replicas
+from flota.specs import release_settings
 from flota.specs.errors import did_you_mean
+from flota.specs.release_values import set_values, syntax_of
 from flota.specs.syntax.units import duration_message, parse_duration
 from flota.specs.words import words
 from flota.v1.specs_pb2 import ServiceSpec
@@ -54,6 +56,8 @@ def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[st
     set_scalars(spec, flags)
     if flags.get("schedule") == "" or not spec.schedule.ByteSize():
         spec.ClearField("schedule")
+    given = (each for each in release_settings.SETTINGS if flags.get(each.name) is not None)
+    set_values(spec, {each.name: read_flag(each.name, syntax_of(each).parse, flags[each.name]) for each in given})
     change_lists(spec, flags, network_ids)
     _change_health(spec, flags)
 

@@ -10,7 +10,7 @@ import click
 from flota.cli import completion
 from flota.cli.completion import one_of
 from flota.cli.options import detach_option, quiet_option, refused_option, result_format_option, timeout_option
-from flota.specs import settings
+from flota.specs import release_settings, settings
 from flota.specs.settings import Setting
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -153,7 +153,7 @@ def _stack(decorators: Sequence[Decorator]) -> Decorator:
 
 def _common() -> list[Decorator]:
     return [
-        *map(_value, VALUES),
+        *map(_value, (*VALUES, *release_settings.SETTINGS)),
         click.option("--cap-add", multiple=True, metavar="CAPABILITY", help="Capability to add."),
         click.option("--cap-drop", multiple=True, metavar="CAPABILITY", help="Capability to drop."),
         click.option("--log-opt", multiple=True, metavar="KEY=VALUE", help="Option of the log driver."),

@@ -28,7 +28,7 @@ _OPERATOR = """
 Control/ResolveImage
 Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
 Control/RunService
-Control/PauseUpdate Control/ResumeUpdate
+Control/PauseUpdate Control/ResumeUpdate Control/PromoteUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
 Control/ApplyStack Control/RollbackStack Control/RemoveStack

@@ -12,6 +12,7 @@ from typing import Any
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
+from flota.specs.replicas import most_replicas
 from flota.specs.rules.backups import check_backups
 from flota.specs.rules.names import (
     check_annotations,
@@ -20,6 +21,7 @@ from flota.specs.rules.names import (
     check_service_name,
     check_unique,
 )
+from flota.specs.rules.releases import check_autoscale, check_canary, check_release
 from flota.specs.rules.routes import check_routes
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
@@ -57,6 +59,9 @@ def check_service(spec: ServiceSpec) -> None:
     check_routes(spec)
     _check_sleep(spec)
     check_schedule(spec)
+    check_release(spec)
+    check_autoscale(spec)
+    check_canary(spec)
     _check_dependencies(spec)
     check_backups(spec)
     _check_rebalance(spec)
@@ -138,7 +143,7 @@ def check_mode(spec: ServiceSpec) -> None:
             "update" if spec.HasField("update") else "rollback",
             "a job has no update or rollback configuration: an update begins a new run of it",
         )
-    one_task = mode == "replicated" and (not spec.replicated.HasField("replicas") or spec.replicated.replicas <= 1)
+    one_task = mode == "replicated" and most_replicas(spec) <= 1
     for index, attachment in enumerate(spec.task.networks):
         if attachment.links:
             allowed = "links are for containers without a service: give the other service an alias"

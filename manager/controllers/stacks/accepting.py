@@ -63,6 +63,8 @@ class Submission:
                 source=_text(source),
                 deployed_by=run.started_by,
             )
+            for change in made:
+                change.goes_back = given.WhichOneof("desired") == "revision"
             add_fingerprints(made)
             return made
 

@@ -58,7 +58,7 @@ def _update_service(tx: Transaction, op: Operation, change: StackChange) -> Serv
     spec = copy.deepcopy(change.service)
     # Undoing a `service update --force` that came after the plan would restart the tasks once more.
     spec.task.force_update = stored.spec.task.force_update
-    return services.update_service(tx, op, stored.id, spec)
+    return services.update_service(tx, op, stored.id, spec, goes_back=change.goes_back)
 
 
 def remove(tx: Transaction, op: Operation, kind: str, id: str) -> None:

@@ -98,6 +98,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.PauseUpdateRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.PauseUpdateResponse.FromString,
                 _registered_method=True)
+        self.PromoteUpdate = channel.unary_unary(
+                '/flota.v1.Control/PromoteUpdate',
+                request_serializer=flota_dot_v1_dot_control__pb2.PromoteUpdateRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.PromoteUpdateResponse.FromString,
+                _registered_method=True)
         self.ResumeUpdate = channel.unary_unary(
                 '/flota.v1.Control/ResumeUpdate',
                 request_serializer=flota_dot_v1_dot_control__pb2.ResumeUpdateRequest.SerializeToString,
@@ -371,6 +376,13 @@ class ControlServicer:
 
     def PauseUpdate(self, request, context):
         """Holds a service's update, or rollback: slots that were begun are finished, no others are begun.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PromoteUpdate(self, request, context):
+        """Accepts a service's canary: its update begins. FAILED_PRECONDITION: it has none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -683,6 +695,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.PauseUpdate,
                     request_deserializer=flota_dot_v1_dot_control__pb2.PauseUpdateRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.PauseUpdateResponse.SerializeToString,
+            ),
+            'PromoteUpdate': grpc.unary_unary_rpc_method_handler(
+                    servicer.PromoteUpdate,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.PromoteUpdateRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.PromoteUpdateResponse.SerializeToString,
             ),
             'ResumeUpdate': grpc.unary_unary_rpc_method_handler(
                     servicer.ResumeUpdate,
@@ -1209,6 +1226,33 @@ class Control:
             '/flota.v1.Control/PauseUpdate',
             flota_dot_v1_dot_control__pb2.PauseUpdateRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.PauseUpdateResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PromoteUpdate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/PromoteUpdate',
+            flota_dot_v1_dot_control__pb2.PromoteUpdateRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.PromoteUpdateResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -48,6 +48,8 @@ class ControlStub:
     CheckChanges: _grpc.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]
     PauseUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.PauseUpdateRequest, _control_pb2.PauseUpdateResponse]
     """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
+    PromoteUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.PromoteUpdateRequest, _control_pb2.PromoteUpdateResponse]
+    """Accepts a service's canary: its update begins. FAILED_PRECONDITION: it has none."""
     ResumeUpdate: _grpc.UnaryUnaryMultiCallable[_control_pb2.ResumeUpdateRequest, _control_pb2.ResumeUpdateResponse]
     """Goes on with an update that a user or a failure has paused."""
     ResolveImage: _grpc.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]
@@ -110,6 +112,8 @@ class ControlAsyncStub(ControlStub):
     CheckChanges: _aio.UnaryUnaryMultiCallable[_control_pb2.CheckChangesRequest, _control_pb2.CheckChangesResponse]  # type: ignore[assignment]
     PauseUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.PauseUpdateRequest, _control_pb2.PauseUpdateResponse]  # type: ignore[assignment]
     """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
+    PromoteUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.PromoteUpdateRequest, _control_pb2.PromoteUpdateResponse]  # type: ignore[assignment]
+    """Accepts a service's canary: its update begins. FAILED_PRECONDITION: it has none."""
     ResumeUpdate: _aio.UnaryUnaryMultiCallable[_control_pb2.ResumeUpdateRequest, _control_pb2.ResumeUpdateResponse]  # type: ignore[assignment]
     """Goes on with an update that a user or a failure has paused."""
     ResolveImage: _aio.UnaryUnaryMultiCallable[_local_pb2.ResolveImageRequest, _local_pb2.ResolveImageResponse]  # type: ignore[assignment]
@@ -241,6 +245,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.PauseUpdateResponse, _abc.Awaitable[_control_pb2.PauseUpdateResponse]]:
         """Holds a service's update, or rollback: slots that were begun are finished, no others are begun."""
+
+    @_abc_1.abstractmethod
+    def PromoteUpdate(
+        self,
+        request: _control_pb2.PromoteUpdateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.PromoteUpdateResponse, _abc.Awaitable[_control_pb2.PromoteUpdateResponse]]:
+        """Accepts a service's canary: its update begins. FAILED_PRECONDITION: it has none."""
 
     @_abc_1.abstractmethod
     def ResumeUpdate(

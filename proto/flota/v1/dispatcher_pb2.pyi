@@ -336,6 +336,7 @@ class NetworkPeer(_message.Message):
     TUNNEL_KEYS_FIELD_NUMBER: _builtins.int
     HOSTNAME_FIELD_NUMBER: _builtins.int
     STARTING_FIELD_NUMBER: _builtins.int
+    CANARY_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     task_id: _builtins.str
     """Also the key: one per task and network. Of a node, its id."""
@@ -354,6 +355,8 @@ class NetworkPeer(_message.Message):
     """The hostname in its spec, with templates expanded; empty = the default."""
     starting: _builtins.bool
     """Not ready, but wanted running on a node that answers: its hostname and its slot's name may lead to it."""
+    canary: _builtins.bool
+    """Not ready, but the front door sends it a part of NetworkService.canary_percent."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -381,10 +384,11 @@ class NetworkPeer(_message.Message):
         tunnel_keys: _abc.Iterable[_types_pb2.TunnelKey] | None = ...,
         hostname: _builtins.str = ...,
         starting: _builtins.bool = ...,
+        canary: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "starting", b"starting", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "aliases", b"aliases", "canary", b"canary", "hostname", b"hostname", "network_id", b"network_id", "node_id", b"node_id", "ready", b"ready", "service_id", b"service_id", "service_name", b"service_name", "slot", b"slot", "starting", b"starting", "task_id", b"task_id", "task_name", b"task_name", "tunnel_keys", b"tunnel_keys", "vtep", b"vtep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -407,6 +411,8 @@ class NetworkService(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     SLEEP_AFTER_FIELD_NUMBER: _builtins.int
     BALANCE_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
+    CANARY_PERCENT_FIELD_NUMBER: _builtins.int
     TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     service_id: _builtins.str
@@ -417,6 +423,9 @@ class NetworkService(_message.Message):
     virtual_ipv6: _builtins.str
     """The same by IPv6, on a network that has it."""
     balance: _types_pb2.Balance.ValueType
+    measured: _builtins.bool
+    """On the ingress network: nodes report the requests of its routes; the share of them that its canaries get."""
+    canary_percent: _builtins.int
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -449,11 +458,13 @@ class NetworkService(_message.Message):
         routes: _abc.Iterable[_routes_pb2.HttpRoute] | None = ...,
         sleep_after: _duration_pb2.Duration | None = ...,
         balance: _types_pb2.Balance.ValueType = ...,
+        measured: _builtins.bool = ...,
+        canary_percent: _builtins.int = ...,
         trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sleep_after", b"sleep_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "balance", b"balance", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

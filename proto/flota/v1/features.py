@@ -21,6 +21,7 @@
 |   | moves of volumes
 |   | which nodes have fetched the images of an update
 |   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
+|   | release commands, canaries and autoscaling |
 """
 
 LEVEL = 4

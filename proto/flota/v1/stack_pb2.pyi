@@ -393,6 +393,7 @@ class StackChange(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     OBJECT_ID_FIELD_NUMBER: _builtins.int
+    GOES_BACK_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
@@ -410,6 +411,8 @@ class StackChange(_message.Message):
     name: _builtins.str
     object_id: _builtins.str
     """The existing object of an update or a removal."""
+    goes_back: _builtins.bool
+    """It is part of a rollback: no release command runs for it, and no canary."""
     revision: _builtins.bytes
     """A compressed StackRevision without number, time and summary."""
     message: _builtins.str
@@ -443,6 +446,7 @@ class StackChange(_message.Message):
         kind: _builtins.str = ...,
         name: _builtins.str = ...,
         object_id: _builtins.str = ...,
+        goes_back: _builtins.bool = ...,
         service: _specs_pb2.ServiceSpec | None = ...,
         network: _specs_pb2.NetworkSpec | None = ...,
         secret: _specs_pb2.SecretSpec | None = ...,
@@ -458,7 +462,7 @@ class StackChange(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "content", b"content", "network", b"network", "revision", b"revision", "secret", b"secret", "service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "content", b"content", "counts_as", b"counts_as", "dependencies", b"dependencies", "goes_back", b"goes_back", "kind", b"kind", "may_fail", b"may_fail", "message", b"message", "name", b"name", "network", b"network", "object_id", b"object_id", "proofs", b"proofs", "revision", b"revision", "secret", b"secret", "service", b"service", "service_ids", b"service_ids", "stopped_is_enough", b"stopped_is_enough"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_content: _TypeAlias = _typing.Literal["service", "network", "secret", "config", "revision"]  # noqa: Y015
     _WhichOneofArgType_content: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015

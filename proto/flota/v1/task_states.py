@@ -18,6 +18,30 @@ TERMINAL = frozenset(
         TaskState.TASK_STATE_ORPHANED,
     }
 )
+# Slots above those of replicas (specs/limits.py): the release command's, and canary n's at CANARY_SLOTS + n.
+RELEASE_SLOT, CANARY_SLOTS = 2_000_000, 3_000_000
+
+
+def is_release(task: Task) -> bool:
+    """True when the task runs its service's release command."""
+    return task.slot == RELEASE_SLOT
+
+
+def is_canary(task: Task) -> bool:
+    """True when the task tries a new version beside the replicas."""
+    return task.slot > CANARY_SLOTS
+
+
+def is_replica(task: Task) -> bool:
+    """True for all tasks but release commands and canaries."""
+    return task.slot < RELEASE_SLOT
+
+
+def slot_name(slot: int) -> str:
+    """For people: `3`, `release`, `canary-1`; empty for the tasks of global services."""
+    if slot > CANARY_SLOTS:
+        return f"canary-{slot - CANARY_SLOTS}"
+    return "release" if slot == RELEASE_SLOT else str(slot or "")
 
 
 def is_terminal(task: Task) -> bool:
@@ -52,5 +76,5 @@ def task_name(task: Task) -> str:
     """
     if not task.service_id:
         return task.service_annotations.name or task.id
-    place = str(task.slot) if task.slot else task.node_id
+    place = slot_name(task.slot) or task.node_id
     return f"{task.service_annotations.name}.{place}.{task.id}"

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from functools import cache
 
+from flota.specs import release_settings
 from flota.specs.limits import MAX_TASKS
+from flota.specs.release_values import syntax_of
 from flota.specs.syntax.backups import MAX_KEPT, PERIODS
 from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical import builds, entries, mounts, ports
@@ -17,6 +19,7 @@ from flota.stacks.compose.canonical.leaves import (
     each_value,
     fields,
     flag,
+    in_syntax,
     lost_after,
     pairs,
     ratio,
@@ -94,6 +97,7 @@ _EXTENSION = fields(
         **dict.fromkeys(("schedule", "time_zone"), text),
         **dict.fromkeys(("time_limit", "catch_up"), duration),
         "sleep_after": duration,
+        **{each.name: in_syntax(syntax_of(each)) for each in release_settings.SETTINGS},
         "update_deadline": duration,
         "rollback_deadline": duration,
         "lost_after": lost_after,

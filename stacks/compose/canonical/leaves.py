@@ -13,6 +13,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from flota.specs.errors import BadValue
+from flota.specs.release_values import Syntax
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note, note_quotes
@@ -95,6 +96,16 @@ def duration(value: Any, spot: Spot) -> str:
 def lost_after(value: Any, spot: Spot) -> str:
     """A duration, never, or default."""
     return lost_after_text(_parsed(value, spot, parse_lost_after) or LostAfter())
+
+
+def in_syntax(syntax: Syntax) -> Reader:
+    """A value as that syntax writes it; a list is the words of a command."""
+
+    def read(value: Any, spot: Spot) -> str:
+        given = shlex.join(texts(value, spot)) if isinstance(value, Items) else value
+        return syntax.show(_parsed(given, spot, syntax.parse))
+
+    return read
 
 
 def size(value: Any, spot: Spot) -> str:

@@ -19,6 +19,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import AssignmentChange, SessionRequest
 from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_release
 from flota.v1.types_pb2 import TaskState
 from flota.worker.agent.assignments import Assembly
 from flota.worker.agent.reporter import Reporter
@@ -100,7 +101,11 @@ class Kernel(Node):
 
     def _finish(self, container_id):
         if container_id in self.programs:
-            job = self.programs[container_id].task.HasField("job_iteration")
+            task = self.programs[container_id].task
+            if is_release(task):
+                self.end(container_id, int(task.spec.container.args[0] != "true"))
+                return
+            job = task.HasField("job_iteration")
             # After its stop signal nobody can tell whether it had done its work.
             self.programs[container_id].succeeded = job and not self.programs[container_id].signalled
             self.end(container_id, 0 if job else 1)

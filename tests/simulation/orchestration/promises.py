@@ -137,6 +137,8 @@ class Promises:
 
     def _is_dispensable(self, task: Task) -> bool:
         service = self._world.store.services.get(task.service_id)
+        if service is not None and service.scale.changes and task.desired_state == TaskState.TASK_STATE_REMOVE:
+            return True
         if service is None or service.spec_version != task.spec_version or service.HasField("update_status"):
             return True
         return any(

@@ -15,6 +15,7 @@ _NUMBERS = {
     FieldDescriptor.TYPE_UINT64: st.integers(0, 2**64 - 1),
     FieldDescriptor.TYPE_INT64: st.integers(-(2**63), 2**63 - 1),
     FieldDescriptor.TYPE_FLOAT: st.integers(0, 1000).map(lambda thousandths: thousandths / 1000),
+    FieldDescriptor.TYPE_DOUBLE: st.floats(0, 1e6),
     FieldDescriptor.TYPE_BOOL: st.booleans(),
     FieldDescriptor.TYPE_STRING: TEXTS,
     FieldDescriptor.TYPE_BYTES: st.binary(max_size=20),

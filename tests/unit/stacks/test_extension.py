@@ -159,3 +159,16 @@ def test_what_was_set_by_hand_is_exported() -> None:
     assert exported.tree["services"]["web"]["x-flota"] == {"rebalance": "off", "stopped": True}
     assert exported.warnings == []
     assert extension_tree(ServiceSpec()) == {}
+
+
+def test_releases_and_autoscaling_have_the_values_of_their_flags() -> None:
+    said = "release_command: [migrate, a b], canary: '10%:90s', replicas_max: 9, target_requests: 2.5"
+    assert extension_tree(spec(f"x-flota: {{routes: [a.test], {said}}}")) == {
+        "release_command": "migrate 'a b'",
+        "canary": "10%:1m30s",
+        "replicas_max": "9",
+        "target_requests": "2.5",
+        "routes": ["a.test"],
+    }
+    for key, why in (("canary: 10%", "x-flota.canary"), ("replicas_max: 2, target_cpu: 70%", "x-flota.target_cpu")):
+        assert why in refusal(f"services: {{a: {{image: x, x-flota: {{{key}}}}}}}")

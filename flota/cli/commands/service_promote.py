@@ -1,0 +1,57 @@
+"""`flota service promote` and `abort`: end a canary by hand."""
+
+from __future__ import annotations
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import CommandFailed
+from flota.cli.groups import Command
+from flota.cli.options import detach_option, quiet_option, timeout_option
+from flota.cli.service.following import FollowOptions, change
+from flota.cli.session import Session, talks
+from flota.client import lookup
+
+
+@click.command(cls=Command, examples=["flota service promote web", "flota service promote --step web"])
+@click.option("--step", is_flag=True, help="Only go on to the canary's next step.")
+@detach_option
+@timeout_option
+@quiet_option("Do not show progress.")
+@click.argument("service", shell_complete=completion.services)
+@talks
+async def promote(
+    session: Session, service: str, step: bool, detach: bool, standstill: float | None, quiet: bool
+) -> None:
+    """Accept the canary of SERVICE: the rolling update to its version begins."""
+    from flota.v1.control_pb2 import PromoteUpdateRequest
+
+    options = FollowOptions(detach, quiet, standstill=standstill)
+    found = await lookup.service(session, service)
+    history = await options.history(session, found.id)
+    answer = await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=found.id, one_step=step))
+    click.echo(service)
+    await options.wait(session, [answer.service], history)
+
+
+@click.command(cls=Command, examples=["flota service abort web"])
+@detach_option
+@timeout_option
+@quiet_option("Do not show progress.")
+@click.argument("service", shell_complete=completion.services)
+@talks
+async def abort(session: Session, service: str, detach: bool, standstill: float | None, quiet: bool) -> None:
+    """Give up the unfinished update, or canary, of SERVICE, and go back to the version before."""
+    from flota.v1.control_pb2 import UpdateServiceRequest
+    from flota.v1.types_pb2 import UpdateStatus
+
+    found = await lookup.service(session, service)
+    if not found.gate.stage and found.update_status.state not in (
+        UpdateStatus.STATE_UPDATING,
+        UpdateStatus.STATE_PAUSED,
+    ):
+        raise CommandFailed(f"service {service} has no unfinished update; to go back: flota service rollback {service}")
+    request = UpdateServiceRequest(
+        service_id=found.id, version=found.meta.version, rollback=UpdateServiceRequest.ROLLBACK_PREVIOUS
+    )
+    await change(session, request, service, FollowOptions(detach, quiet, standstill=standstill), rollback_wanted=True)

@@ -1,0 +1,150 @@
+"""How many replicas a service needs for its load (docs/autoscaling.md). Pure; load.py collects the samples.
+
+Each look gives a `Wish`. The number rises to the lowest wish of the last seconds, so that one sample changes nothing,
+and falls to the highest of the last minutes. Wishes are kept in memory only: a new leader has fewer, and so shrinks
+nothing before it has a whole window of its own.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator import update_status
+from flota.manager.orchestrator.restart import ended_by_itself
+from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.tasks import has_no_room, serves
+from flota.specs.replicas import cpu_base, replicas_of, within_bounds
+from flota.specs.service_tasks import is_asleep
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.types_pb2 import UpdateStatus
+
+DOWN_AFTER = 300.0
+# Seconds for which a wish for more must last: longer than one report.
+UP_AFTER = 2.5
+# Load within this share of the target changes nothing.
+_TOLERANCE = 0.1
+# Seconds after its start in which a task's CPU use says nothing about the load.
+_WARM_UP = 10.0
+# A step down removes at most half, and the next follows after this many seconds at the earliest.
+_BETWEEN_STEPS_DOWN = 30.0
+
+
+@dataclass(frozen=True)
+class Load:
+    """What the nodes have lately reported."""
+
+    # Requests a second through all front doors, and whether some door may be missing in that.
+    requests: float
+    is_partial: bool
+    # CPUs that a task uses; None without a sample.
+    cpus: Callable[[str], float | None]
+
+
+@dataclass(frozen=True)
+class Wish:
+    """The load needs `least` replicas; with what is not known it may need `most`."""
+
+    at: float
+    least: int
+    most: int
+    why: str
+
+
+def wish(service: Service, tasks: Iterable[Task], load: Load, now: float) -> Wish:
+    """The largest numbers that any of the service's targets asks for."""
+    target, replicas = service.spec.autoscale, replicas_of(service)
+    needs: list[tuple[float, float, str]] = []
+    if target.target_requests:
+        need = load.requests / target.target_requests
+        why = f"{load.requests:,.0f} requests a second, with a target of {target.target_requests:g} for each replica"
+        needs.append((need, max(need, replicas) if load.is_partial else need, why))
+    if target.target_cpu and (base := cpu_base(service.spec)):
+        used = _cpus_by_slot(tasks, load, now)
+        need = sum(used) / (base * target.target_cpu / 100)
+        mean = 100 * sum(used) / base / len(used) if used else 0.0
+        why = f"CPU use of {mean:.0f} %, with a target of {target.target_cpu:g} %"
+        # A slot without a sample is idle for growing, and at the target for shrinking.
+        needs.append((need, need + max(0, replicas - len(used)), why))
+    least, _, why = max(needs, default=(replicas, replicas, ""))
+    most = max((one[1] for one in needs), default=replicas)
+    return Wish(now, _whole(least, replicas), _whole(most, replicas), why)
+
+
+def _cpus_by_slot(tasks: Iterable[Task], load: Load, now: float) -> Collection[float]:
+    """A slot counts once: an update's second task there is not more load."""
+    used: dict[int, float] = {}
+    for task in tasks:
+        counts = is_replica(task) and serves(task) and not (task.status.unready or task.on_trial)
+        if counts and now - ran_since(task) >= _WARM_UP and (cpus := load.cpus(task.id)) is not None:
+            used[task.slot] = max(cpus, used.get(task.slot, 0.0))
+    return used.values()
+
+
+def _whole(need: float, replicas: int) -> int:
+    return replicas if abs(need - replicas) <= _TOLERANCE * replicas else math.ceil(need)
+
+
+class Wishes:
+    """The recent wishes of one service."""
+
+    def __init__(self) -> None:
+        self._all: deque[Wish] = deque()
+
+    def add(self, new: Wish, window: float) -> None:
+        """Keep it for `window` seconds; and one older wish, which shows that the window is whole."""
+        # Of a run of equal wishes only the first and the last matter.
+        if len(self._all) > 1 and all((one.least, one.most) == (new.least, new.most) for one in self._last_two()):
+            self._all.pop()
+        self._all.append(new)
+        while len(self._all) > 1 and self._all[1].at <= new.at - window:
+            self._all.popleft()
+
+    def _last_two(self) -> tuple[Wish, Wish]:
+        return self._all[-1], self._all[-2]
+
+    def of_last(self, window: float) -> list[Wish]:
+        """Those that held in the last seconds, newest first; none if they do not reach back so far."""
+        found = []
+        for one in reversed(self._all):
+            found.append(one)
+            if one.at <= self._all[-1].at - window:
+                return found
+        return []
+
+
+def down_after(service: Service) -> float:
+    """Seconds for which the load must be low."""
+    target = service.spec.autoscale
+    return max(UP_AFTER, target.down_after.ToNanoseconds() / 1e9 if target.HasField("down_after") else DOWN_AFTER)
+
+
+def decide(service: Service, tasks: Collection[Task], wishes: Wishes, now: float) -> tuple[int, str] | None:
+    """Another number of replicas, or why a higher one is withheld; None = leave the status as it is."""
+    spec, replicas = service.spec, replicas_of(service)
+    if is_asleep(service):
+        return (least, "it sleeps") if (least := within_bounds(spec, 0)) < replicas else None
+    if (recent := wishes.of_last(UP_AFTER)) and (more := within_bounds(spec, min(w.least for w in recent))) > replicas:
+        obstacle = _against_growth(service, tasks)
+        return (replicas, f"it does not grow while {obstacle}") if obstacle else (more, recent[0].why)
+    window = down_after(service)
+    changed = seconds(service.scale.changes[-1].at) if service.scale.changes else 0.0
+    if (past := wishes.of_last(window)) and now - changed >= min(window, _BETWEEN_STEPS_DOWN):
+        fewer = within_bounds(spec, max(replicas // 2, *(one.most for one in past)))
+        if fewer < replicas:
+            return fewer, past[0].why
+    return None
+
+
+def _against_growth(service: Service, tasks: Collection[Task]) -> str:
+    status = service.update_status
+    began = seconds(status.started_at) if update_status.is_under_way(service) else math.inf
+    crashed = any(is_replica(one) and ended_by_itself(one) and seconds(one.meta.created_at) >= began for one in tasks)
+    # Behind a closed gate new replicas have the old version.
+    is_failing = crashed or update_status.has_failed(service) or status.state == UpdateStatus.STATE_ROLLBACK_STARTED
+    if is_failing and not service.gate.stage:
+        return "its update fails"
+    waits = any(is_replica(task) and is_wanted(task) and has_no_room(task) and not task.replaces for task in tasks)
+    return "tasks wait for a node" if waits else ""

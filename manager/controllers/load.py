@@ -1,0 +1,181 @@
+"""Collects what nodes report of load, and acts on it: sets the replicas of services that autoscale (autoscaling.py),
+and stores the requests of canaries, by which the orchestrator judges them.
+"""
+
+import asyncio
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import structlog
+
+from flota.manager.clock import Clock
+from flota.manager.controllers import autoscaling
+from flota.manager.operations.load import add_requests, set_scale
+from flota.manager.store import Event, Store, StoreError
+from flota.manager.watch_loop import WatchLoop
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs import canaries
+from flota.specs.replicas import replicas_of
+from flota.v1.load_pb2 import ReportLoadRequest, ReportLoadResponse
+from flota.v1.load_pb2_grpc import LoadServicer
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.releases_pb2 import Gate, RequestCounts
+from flota.v1.store_pb2 import StoreAction
+from flota.v1.types_pb2 import NodeState
+
+_log = structlog.get_logger("load")
+# Seconds between looks; between a node's reports, which is longer where the leader would get over 50 a second.
+_LOOK, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
+# Intervals after which a report says nothing about now.
+_FRESH_FOR = 2.5
+# Seconds for which a canary's requests gather. Each write makes a user's update of the service meet a newer version.
+_GATHER = 10.0
+_REPORTS_NO_LOAD = "0.1.0"
+
+
+@dataclass
+class _Measured:
+    """What is known of one service and not stored."""
+
+    # Node → when it reported, and its requests a second.
+    rates: dict[str, tuple[float, float]] = field(default_factory=dict)
+    wishes: autoscaling.Wishes = field(default_factory=autoscaling.Wishes)
+    # Requests of the canary's step that began at `counts.counted_since`.
+    counts: Gate = field(default_factory=Gate)
+    stored_at: float = 0.0
+
+
+class LoadController(LoadServicer, WatchLoop):
+    """A loop of the leader, and the service that nodes report to."""
+
+    name = "load"
+    kinds = ("service",)
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        WatchLoop.__init__(self, store, clock)
+        self._services: dict[str, _Measured] = {}
+        # Task → when it was reported, and the CPUs that it used.
+        self._cpus: dict[str, tuple[float, float]] = {}
+        self._next_look = 0.0
+
+    async def ReportLoad(self, request: ReportLoadRequest, context: Any) -> ReportLoadResponse:
+        """Raises Unavailable."""
+        if not self.catch_up():
+            raise Unavailable("this manager does not lead: try again")
+        self.take(current_caller().node_id, request)
+        return ReportLoadResponse(interval=self._interval)
+
+    def take(self, node_id: str, report: ReportLoadRequest) -> None:
+        """Note a node's report. It speaks only for its own tasks, and what is no number is left out."""
+        now = self._clock.now()
+        for task_id, cpus in report.cpus.items():
+            task = self._store.tasks.get(task_id)
+            if task is not None and task.node_id == node_id and 0 <= cpus < math.inf:
+                self._cpus[task_id] = now, cpus
+        for one in report.requests if 0.01 < report.seconds < math.inf else ():
+            known, service = self._services.get(one.service_id), self._store.services.get(one.service_id)
+            if known is None or service is None:
+                continue
+            known.rates[node_id] = now, one.arrived / report.seconds
+            if _is_counting(service) and _is_sound(one.canary) and _is_sound(one.baseline):
+                if known.counts.counted_since != service.gate.counted_since:
+                    known.counts = Gate(counted_since=service.gate.counted_since)
+                canaries.add(known.counts.canary, one.canary)
+                canaries.add(known.counts.baseline, one.baseline)
+
+    @property
+    def _interval(self) -> float:
+        return max(_INTERVAL, len(self._store.nodes) * _INTERVAL_PER_NODE)
+
+    def _begin(self) -> Iterator[None]:
+        self._services.clear()
+        self._cpus.clear()
+        for service in self._store.services:
+            self._take_service(service)
+            yield
+
+    def _note(self, events: Iterable[Event]) -> None:
+        for event in events:
+            if event.kind == StoreAction.KIND_REMOVE:
+                self._services.pop(event.object.id, None)
+            elif isinstance(event.object, Service):
+                self._take_service(event.object)
+
+    def _take_service(self, service: Service) -> None:
+        if not service.spec.stopped and (service.spec.autoscale.max_replicas or _is_counting(service)):
+            self._services.setdefault(service.id, _Measured())
+        else:
+            self._services.pop(service.id, None)
+
+    def _wake_at(self) -> float | None:
+        return self._next_look if self._services else None
+
+    def _is_due(self) -> bool:
+        return bool(self._services) and not 0 < self._next_look - self._clock.now() <= _LOOK
+
+    async def _round(self) -> float:
+        self._next_look = self._clock.now() + _LOOK
+        fresh = self._clock.now() - _FRESH_FOR * self._interval
+        self._cpus = {task_id: sample for task_id, sample in self._cpus.items() if sample[0] >= fresh}
+        is_partial = any(map(_may_hide_requests, self._store.nodes))
+        for service_id, known in list(self._services.items()):
+            known.rates = {node_id: rate for node_id, rate in known.rates.items() if rate[0] >= fresh}
+            try:
+                await self._store_requests(service_id, known)
+                await self._scale(service_id, known, is_partial)
+            except (FlotaError, StoreError) as error:
+                _log.info("cannot store what follows from the load", service=service_id, reason=str(error))
+            # The event loop carries heartbeats, too.
+            await asyncio.sleep(0)
+        return 0.0
+
+    async def _store_requests(self, service_id: str, known: _Measured) -> None:
+        service, now = self._store.services.get(service_id), self._clock.now()
+        if service is None or not (known.counts.canary.requests or known.counts.baseline.requests):
+            return
+        if now - known.stored_at >= _GATHER or _matters_now(service, known.counts, now):
+            counts, known.counts, known.stored_at = known.counts, Gate(), now
+            await self._store.update(partial(add_requests, service_id=service_id, counts=counts))
+
+    async def _scale(self, service_id: str, known: _Measured, is_partial: bool) -> None:
+        service, now = self._store.services.get(service_id), self._clock.now()
+        if service is None or not service.spec.autoscale.max_replicas:
+            return
+        tasks = self._store.tasks.by("service", service_id)
+        load = autoscaling.Load(sum(rate for _, rate in known.rates.values()), is_partial, self._cpus_of)
+        known.wishes.add(autoscaling.wish(service, tasks, load, now), autoscaling.down_after(service))
+        decided = autoscaling.decide(service, tasks, known.wishes, now)
+        if decided is not None and decided != (replicas_of(service), service.scale.reason):
+            await self._store.update(lambda tx: set_scale(tx, service, *decided, now))
+
+    def _cpus_of(self, task_id: str) -> float | None:
+        return self._cpus[task_id][1] if task_id in self._cpus else None
+
+
+def _is_counting(service: Service) -> bool:
+    return service.gate.percent > 0 and service.gate.HasField("counted_since")
+
+
+def _is_sound(counts: RequestCounts) -> bool:
+    return counts.errors <= counts.requests < 1 << 32 and 0 <= counts.seconds < math.inf
+
+
+def _matters_now(service: Service, counts: Gate, now: float) -> bool:
+    """Whether these requests condemn the canary, or its step is about to be judged."""
+    gate, config = Gate(canary=service.gate.canary, baseline=service.gate.baseline), service.spec.canary
+    canaries.add(gate.canary, counts.canary)
+    canaries.add(gate.baseline, counts.baseline)
+    steps = config.steps[service.gate.step :]
+    end = (service.gate.counted_since.ToNanoseconds() + steps[0].duration.ToNanoseconds()) / 1e9 if steps else 0.0
+    return 0 <= end - now <= _GATHER or bool(canaries.fault_of(gate, config, at_end=False))
+
+
+def _may_hide_requests(node: Node) -> bool:
+    """Whether its front door may answer requests that the leader does not hear of."""
+    if node.status.state == NodeState.NODE_STATE_READY:
+        return node.description.engine.version == _REPORTS_NO_LOAD
+    return node.status.state != NodeState.NODE_STATE_DOWN

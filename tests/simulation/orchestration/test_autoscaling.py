@@ -1,0 +1,119 @@
+"""Replicas that follow the load (docs/autoscaling.md): stories with the real controller, and days of load."""
+
+import asyncio
+import math
+from random import Random
+
+import pytest
+
+from flota.manager.clock import timestamp
+from flota.manager.controllers import autoscaling
+from flota.manager.operations import services
+from flota.specs.replicas import replicas_of
+from flota.v1.objects_pb2 import Service
+from tests.simulation.orchestration.releases import Releases
+from tests.simulation.orchestration.test_silence import story
+from tests.simulation.orchestration.weather import Weather
+
+REQUESTS = {"replicas_min": "2", "replicas_max": "30", "target_requests": "50"}
+
+
+async def running(world: Weather, **flags) -> Releases:
+    web = Releases(world)
+    await web.create(1, **flags)
+    await asyncio.sleep(15)
+    assert web.replicas().total() == 2
+    return web
+
+
+@story(3)
+async def test_it_grows_within_seconds_and_shrinks_after_minutes_in_steps(world: Weather) -> None:
+    web = await running(world, **REQUESTS)
+    revisions = len(world.store.histories.get(web.id).revisions)
+    web.rate = 1000
+    await asyncio.sleep(10)
+    assert web.replicas().total() == 20
+    web.rate = 100
+    await asyncio.sleep(200)
+    web.change_leader()
+    await asyncio.sleep(295)
+    assert web.replicas().total() == 20
+    await asyncio.sleep(120)
+    assert [change.replicas for change in web.service.scale.changes] == [20, 10, 5, 2]
+    assert (web.replicas().total(), len(world.store.histories.get(web.id).revisions)) == (2, revisions)
+
+
+@story(3)
+async def test_deploys_and_rollbacks_leave_the_number_alone(world: Weather) -> None:
+    web = await running(world, **REQUESTS, update_order="start-first")
+    web.rate = 250
+    await asyncio.sleep(10)
+    await web.update(image="app:2")
+    await asyncio.sleep(60)
+    assert web.replicas() == {"app:2": 5}
+    await web.do(services.roll_back_service, web.id)
+    await asyncio.sleep(60)
+    assert (web.replicas(), len(web.service.scale.changes)) == ({"app:1": 5}, 1)
+
+
+@story(3)
+async def test_autoscaling_begins_with_the_replicas_that_run(world: Weather) -> None:
+    web = Releases(world)
+    await web.create(8)
+    await web.update(**REQUESTS, replicas=1)
+    await asyncio.sleep(280)
+    assert web.replicas().total() == 8
+
+
+@pytest.mark.parametrize("obstacle", ["its update fails", "tasks wait for a node"])
+@story(2)
+async def test_it_does_not_grow_in_vain(world: Weather, obstacle) -> None:
+    web = await running(world, **REQUESTS, replicas_max_per_node=1)
+    if obstacle == "its update fails":
+        await web.update(image="app:crashes")
+    else:
+        web.rate = 150
+    await asyncio.sleep(20)
+    before = replicas_of(web.service)
+    web.rate = 1000
+    await asyncio.sleep(60)
+    assert (replicas_of(web.service), web.service.scale.reason) == (before, f"it does not grow while {obstacle}")
+
+
+@story(3)
+async def test_cpu_counts_by_slot_and_without_samples_nothing_changes(world: Weather) -> None:
+    web = await running(world, replicas_min="2", replicas_max="30", target_cpu="50%", reserve_cpu="1")
+    web.cpus = 3.0
+    await asyncio.sleep(10)
+    assert web.replicas().total() == 6
+    await web.update(image="app:2", update_order="start-first")
+    await asyncio.sleep(60)
+    web.cpus = math.nan
+    await asyncio.sleep(340)
+    assert web.replicas() == {"app:2": 6}
+    web.cpus = 0.1
+    await asyncio.sleep(400)
+    assert web.replicas().total() == 2
+
+
+@pytest.mark.parametrize("days", [1, pytest.param(14, marks=pytest.mark.soak)])
+def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> None:
+    random, service, wishes = Random(days), Service(), autoscaling.Wishes()
+    target = service.spec.autoscale
+    target.min_replicas, target.max_replicas, target.target_requests = 2, 200, 100
+    short_since, longest_short, used, needed, burst_until = None, 0.0, 0, 0.0, 0.0
+    for now in range(0, days * 86400, 2):
+        burst_until = now + random.uniform(30, 600) if random.random() < 1 / 10_000 else burst_until
+        mean = (1100 - 900 * math.cos(2 * math.pi * now / 86400)) * (5 if now < burst_until else 1)
+        load = autoscaling.Load(random.gauss(mean, math.sqrt(mean / 2)), False, lambda _: None)
+        wishes.add(autoscaling.wish(service, (), load, now), autoscaling.DOWN_AFTER)
+        if decided := autoscaling.decide(service, (), wishes, now):
+            service.scale.replicas = decided[0]
+            service.scale.changes.add(at=timestamp(now), replicas=decided[0])
+        is_short = mean > 1.2 * 100 * replicas_of(service)
+        short_since = (short_since or now) if is_short else None
+        longest_short = max(longest_short, now - (short_since or now))
+        used, needed = used + replicas_of(service), needed + mean / 100
+    assert longest_short <= 10
+    assert used <= 1.3 * needed
+    assert len(service.scale.changes) <= 100 * days

@@ -1,0 +1,66 @@
+"""When a canary counts as worse, and which requests the front door counts for it."""
+
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from flota.door.configuration import backend_name
+from flota.door.model import Target
+from flota.door.traffic import Traffic
+from flota.specs.canaries import fault_of
+from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
+from flota.v1.routes_pb2 import HttpRoute
+
+
+def gate(new, old) -> Gate:
+    canary, baseline = (RequestCounts(requests=n, errors=errors, seconds=n * time) for n, errors, time in (new, old))
+    return Gate(canary=canary, baseline=baseline)
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "fault"),
+    [
+        ((412, 58, 0), (4000, 4, 0), "5xx: 14.1 % against 0.1 % in 412 requests"),
+        ((400, 80, 0), (4000, 790, 0), ""),
+        ((10, 2, 0), (100, 0, 0), ""),
+        ((100_000, 900, 0), (900_000, 0, 0), ""),
+        ((20, 20, 0), (0, 0, 0), "5xx: 100 % against 0 % in 20 requests"),
+        ((200, 0, 0.25), (900, 0, 0.1), "latency: 250 ms against 100 ms in 200 requests"),
+        ((200, 0, 0.009), (900, 0, 0.001), ""),
+    ],
+)
+def test_a_canary_is_worse_only_by_more_than_chance_and_more_than_is_allowed(new, old, fault):
+    assert fault_of(gate(new, old), CanaryConfig(), at_end=True) == fault
+
+
+def test_a_version_as_flaky_as_the_old_one_is_rarely_blamed():
+    random, blamed = Random(1), 0
+    for _ in range(100):
+        new = old = 0
+        for look in range(1, 31):
+            new, old = (sum(random.random() < 0.05 for _ in range(n)) + had for n, had in ((10, new), (90, old)))
+            if fault_of(gate((10 * look, new, 0), (90 * look, old, 0)), CanaryConfig(), at_end=look == 30):
+                blamed += 1
+                break
+    assert blamed <= 3
+
+
+def test_the_door_counts_from_when_it_measures_and_across_its_processes():
+    route, traffic = HttpRoute(host="web.test"), Traffic(Path(), int)
+    traffic.take([Target("web", route, {}, "id", measured=True, canaries=frozenset({"new"}))])
+
+    def count(process, **servers):
+        header = (
+            "# pxname,svname,stot,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,hrsp_other,wretr,wredis,econ,eresp,rtime"
+        )
+        rows = (
+            f"{backend_name(route, 'web')},{id},{ok + bad},,{ok},,,{bad},,,,,,20" for id, (ok, bad) in servers.items()
+        )
+        found = traffic.count(process, "\n".join([header, *rows]))
+        return [(one.baseline.requests, one.canary.requests, one.canary.errors) for one in found]
+
+    assert count(1, old=(5000, 70)) == []
+    assert count(1, old=(5090, 70), new=(8, 2)) == [(90, 10, 2)]
+    assert count(2, old=(9, 0), new=(0, 1)) == [(9, 1, 1)]
+    assert count(2, old=(9, 0), new=(0, 1)) == []
