@@ -134,7 +134,7 @@ class Manager:
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
         self._leases = WriterLeases(self.store, clock, lambda: self.raft.led_term if self.raft is not None else None)
         self._sleeping_services = SleepingServices(self.store, self._clock)
-        self._load = LoadController(self.store, self._clock)
+        self._load_controller = LoadController(self.store, self._clock)
         self._log_broker = LogBroker(self.store)
         self._node_calls = NodeCalls(self.store)
         self._copies = Copies(self.store, clock, CalledNodes(self._node_calls))
@@ -241,7 +241,7 @@ class Manager:
         volume_copies_pb2_grpc.add_VolumeCopiesServicer_to_server(
             VolumeCopies(self.store, self._clock, self._copies), server
         )
-        load_pb2_grpc.add_LoadServicer_to_server(self._load, server)
+        load_pb2_grpc.add_LoadServicer_to_server(self._load_controller, server)
         logs_pb2_grpc.add_LogsServicer_to_server(self._log_broker, server)
         logs_pb2_grpc.add_LogBrokerServicer_to_server(self._log_broker, server)
         tasks_pb2_grpc.add_NodeCallsServicer_to_server(self._node_calls, server)
@@ -333,7 +333,7 @@ class Manager:
             self._leases,
             self._copies,
             self._sleeping_services,
-            self._load,
+            self._load_controller,
             self._log_broker,
             self._node_calls,
             ImageKeeper(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),

@@ -596,6 +596,49 @@ class PauseUpdateResponse(_message.Message):
 Global___PauseUpdateResponse: _TypeAlias = PauseUpdateResponse  # noqa: Y015
 
 @_typing.final
+class PromoteUpdateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    ONE_STEP_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    one_step: _builtins.bool
+    """Only to the canary's next step."""
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        one_step: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["one_step", b"one_step", "service_id", b"service_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromoteUpdateRequest: _TypeAlias = PromoteUpdateRequest  # noqa: Y015
+
+@_typing.final
+class PromoteUpdateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def service(self) -> _objects_pb2.Service: ...
+    def __init__(
+        self,
+        *,
+        service: _objects_pb2.Service | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PromoteUpdateResponse: _TypeAlias = PromoteUpdateResponse  # noqa: Y015
+
+@_typing.final
 class ResumeUpdateRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -6,6 +6,7 @@ Once stored an object is never changed in place; a change is a new message with 
 """
 
 from collections import abc as _abc
+from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
@@ -695,6 +696,8 @@ class Service(_message.Message):
     DECISIONS_FIELD_NUMBER: _builtins.int
     SLOT_ADDRESSES_FIELD_NUMBER: _builtins.int
     CERTIFICATE_TROUBLES_FIELD_NUMBER: _builtins.int
+    GATE_FIELD_NUMBER: _builtins.int
+    SCALE_FIELD_NUMBER: _builtins.int
     ASLEEP_SINCE_FIELD_NUMBER: _builtins.int
     NAME_LIMITS_FIELD_NUMBER: _builtins.int
     REPEATED_SPEC_VERSION_FIELD_NUMBER: _builtins.int
@@ -745,6 +748,10 @@ class Service(_message.Message):
         """Hosts of its routes for which no certificate could be had, or no newer one, and why."""
 
     @_builtins.property
+    def gate(self) -> _releases_pb2.Gate: ...
+    @_builtins.property
+    def scale(self) -> _releases_pb2.ScaleStatus: ...
+    @_builtins.property
     def asleep_since(self) -> _timestamp_pb2.Timestamp:
         """It sleeps (sleep_after) since then: no task runs until a request comes, or its spec changes."""
 
@@ -776,14 +783,16 @@ class Service(_message.Message):
         decisions: _abc.Iterable[_types_pb2.Decision] | None = ...,
         slot_addresses: _abc.Iterable[Global___SlotAddresses] | None = ...,
         certificate_troubles: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        gate: _releases_pb2.Gate | None = ...,
+        scale: _releases_pb2.ScaleStatus | None = ...,
         asleep_since: _timestamp_pb2.Timestamp | None = ...,
         name_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         repeated_spec_version: _types_pb2.Version | None = ...,
         as_given: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "gate", b"gate", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -980,6 +989,8 @@ class Task(_message.Message):
     ROOM_AFTER_FIELD_NUMBER: _builtins.int
     EVICTED_FIELD_NUMBER: _builtins.int
     ON_TRIAL_FIELD_NUMBER: _builtins.int
+    GATE_ATTEMPT_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
     RUNNING_SINCE_FIELD_NUMBER: _builtins.int
     RUNNING_SINCE_ON_NODE_FIELD_NUMBER: _builtins.int
     STANDBY_FIELD_NUMBER: _builtins.int
@@ -995,7 +1006,7 @@ class Task(_message.Message):
     id: _builtins.str
     service_id: _builtins.str
     slot: _builtins.int
-    """From 1 for replicated services, 0 for global ones."""
+    """From 1 for replicated services, 0 for global ones. Release commands and canaries have their own (task_states.py)."""
     node_id: _builtins.str
     """Empty until scheduled. A global service's task has it from the start."""
     desired_state: _types_pb2.TaskState.ValueType
@@ -1012,6 +1023,10 @@ class Task(_message.Message):
     """Why it has to leave its node, which fulfils its constraints no longer. Once it has stopped it is REJECTED."""
     on_trial: _builtins.bool
     """It runs beside the task whose place it takes, which still has all the visitors: it has to show first that it holds."""
+    gate_attempt: _builtins.int
+    """Of a release command or a canary: the Gate.attempt that it belongs to."""
+    measured: _builtins.bool
+    """Its node reports its CPU use."""
     standby: _builtins.bool
     """It is wanted READY while the task that it replaces runs on: that one stays until this one has a node."""
     interrupted: _builtins.bool
@@ -1110,6 +1125,8 @@ class Task(_message.Message):
         room_after: _builtins.str = ...,
         evicted: _builtins.str = ...,
         on_trial: _builtins.bool = ...,
+        gate_attempt: _builtins.int = ...,
+        measured: _builtins.bool = ...,
         running_since: _timestamp_pb2.Timestamp | None = ...,
         running_since_on_node: _timestamp_pb2.Timestamp | None = ...,
         standby: _builtins.bool = ...,
@@ -1125,7 +1142,7 @@ class Task(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "not_before", b"not_before", "released_at", b"released_at", "restarts", b"restarts", "resumed_at", b"resumed_at", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "set_aside", b"set_aside", "spec", b"spec", "spec_version", b"spec_version", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "former_node_id", b"former_node_id", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assigned_generic", b"assigned_generic", "attachment_of", b"attachment_of", "decisions", b"decisions", "desired_state", b"desired_state", "endpoint", b"endpoint", "evicted", b"evicted", "existing_volumes", b"existing_volumes", "former_node_id", b"former_node_id", "gate_attempt", b"gate_attempt", "holds_lease", b"holds_lease", "id", b"id", "interrupted", b"interrupted", "job_iteration", b"job_iteration", "log_driver", b"log_driver", "measured", b"measured", "meta", b"meta", "moves", b"moves", "networks", b"networks", "node_id", b"node_id", "not_before", b"not_before", "on_trial", b"on_trial", "proven", b"proven", "released_at", b"released_at", "replaces", b"replaces", "restarts", b"restarts", "resumed_at", b"resumed_at", "room_after", b"room_after", "running_since", b"running_since", "running_since_on_node", b"running_since_on_node", "service_annotations", b"service_annotations", "service_id", b"service_id", "set_aside", b"set_aside", "slot", b"slot", "spec", b"spec", "spec_version", b"spec_version", "standby", b"standby", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,6 +6,7 @@ stands in the object around it (objects.proto).
 """
 
 from collections import abc as _abc
+from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import routes_pb2 as _routes_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
 from flota.v1 import types_pb2 as _types_pb2
@@ -433,6 +434,9 @@ class ServiceSpec(_message.Message):
     BALANCE_FIELD_NUMBER: _builtins.int
     SCHEDULE_FIELD_NUMBER: _builtins.int
     MUTED_FIELD_NUMBER: _builtins.int
+    RELEASE_FIELD_NUMBER: _builtins.int
+    CANARY_FIELD_NUMBER: _builtins.int
+    AUTOSCALE_FIELD_NUMBER: _builtins.int
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -476,6 +480,14 @@ class ServiceSpec(_message.Message):
         """Of a job: it runs at these times, and not when it is created or changed."""
 
     @_builtins.property
+    def release(self) -> _releases_pb2.ReleaseConfig: ...
+    @_builtins.property
+    def canary(self) -> _releases_pb2.CanaryConfig: ...
+    @_builtins.property
+    def autoscale(self) -> _releases_pb2.Autoscale:
+        """With it, the replicas of `replicated` are only the number to begin with."""
+
+    @_builtins.property
     def lost_after(self) -> Global___LostAfter:
         """Unset = the cluster's."""
 
@@ -502,12 +514,15 @@ class ServiceSpec(_message.Message):
         balance: _types_pb2.Balance.ValueType = ...,
         schedule: _schedules_pb2.Schedule | None = ...,
         muted: _builtins.bool = ...,
+        release: _releases_pb2.ReleaseConfig | None = ...,
+        canary: _releases_pb2.CanaryConfig | None = ...,
+        autoscale: _releases_pb2.Autoscale | None = ...,
         lost_after: Global___LostAfter | None = ...,
         backups: _abc.Iterable[Global___BackupPlan] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "backups", b"backups", "balance", b"balance", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015
