@@ -161,9 +161,8 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
         return services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
     spec = spec_of("service", request)
-    return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)
     _check_not_scaled(find(tx.services, "service", request.service_id), spec)
-    return services.update_service(tx, op, request.service_id, spec, request.version)
+    return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)
 
 
 def _check_not_scaled(stored: Service, spec: ServiceSpec) -> None:

@@ -80,15 +80,12 @@ def update_service(
     spec: ServiceSpec,
     version: Version | None = None,
     as_given: bytes = b"",
-) -> Service:
-    """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
-
-    `as_given` comes from Docker's API, which shows every update: that one is noted, but the target of a rollback stays.
     *,
     goes_back: bool = False,
 ) -> Service:
     """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
 
+    `as_given` comes from Docker's API, which shows every update: that one is noted, but the target of a rollback stays.
     `goes_back`: the spec has run before, and passes no gate.
 
     Raises what `create_service` raises, OutOfSequence, Unsupported (another name or mode), FailedPrecondition.
@@ -265,7 +262,6 @@ def _begin_rollback(op: Operation, changed: Service, stored: Service, revision: 
     changed.ClearField("asleep_since")
     changed.ClearField("update_status")
     changed.ClearField("repeated_spec_version")
-    if stored.update_status.state == UpdateStatus.STATE_PAUSED:
     keep_scale(changed, stored)
     update_status.leave_gate(changed)
     if stored.update_status.state == UpdateStatus.STATE_PAUSED or gate_status.is_closed(stored):
