@@ -19,15 +19,17 @@ import signal
 import struct
 import subprocess
 import termios
+import threading
 import tty
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
 from flota.base.pipe import Pipe
-from flota.worker.runtime import processes
+from flota.worker.runtime import process_tree, processes
 from flota.worker.runtime.container import ContainerError
 
 STDOUT, STDERR = 1, 2
@@ -203,9 +205,11 @@ class Command:
                 _set_inner_size(self._process.pid, size)
 
     def signal(self, number: int) -> None:
-        """Send a signal to the command itself; nothing happens if it has ended."""
-        with suppress(OSError, ValueError):
-            if not self.has_ended and processes.parent(self.pid) == self._process.pid:
+        """Send a signal to the command, SIGINT and SIGTERM to its children too; nothing happens if it has ended."""
+        if number in (signal.SIGINT, signal.SIGTERM):
+            self._signal_tree(partial(process_tree.interrupt, self.pid, number))
+        elif self._runs():
+            with suppress(OSError, ValueError):
                 os.kill(self.pid, number)
 
     async def wait(self) -> int:
@@ -214,12 +218,11 @@ class Command:
         return 128 - code if code < 0 else code
 
     async def end(self) -> None:
-        """End the command with SIGHUP (terminal) or SIGTERM; if that does not help, SIGKILL its whole process group."""
-        self._signal_group(signal.SIGHUP if self._terminal else signal.SIGTERM)
-        await asyncio.wait((self._reaped,), timeout=_GRACE)
-        if not self.has_ended:
-            self._signal_group(signal.SIGKILL)
-            await asyncio.wait((self._reaped,), timeout=_GRACE)
+        """End the command with SIGHUP (terminal) or SIGTERM; if that does not help, SIGKILL. Children go first."""
+        number = signal.SIGHUP if self._terminal else signal.SIGTERM
+        if not self._signal_tree(partial(process_tree.end, self.pid, number, _GRACE)) and not self.has_ended:
+            self._process.send_signal(number)
+        await asyncio.wait((self._reaped,), timeout=2 * _GRACE)
         if not self.has_ended:
             self._process.kill()
             await asyncio.wait((self._reaped,))
@@ -236,13 +239,17 @@ class Command:
             os.close(descriptor)
         self._stdin, self._outputs = -1, {}
 
-    def _signal_group(self, number: int) -> None:
+    def _runs(self) -> bool:
+        """Its pid cannot have been reused while the runtime still waits for it."""
         with suppress(OSError, ValueError):
-            if processes.parent(self.pid) == self._process.pid:
-                os.killpg(os.getpgid(self.pid), number)
-                return
-        if not self.has_ended:
-            self._process.send_signal(number)
+            return not self.has_ended and processes.parent(self.pid) == self._process.pid
+        return False
+
+    def _signal_tree(self, work: Callable[[], None]) -> bool:
+        """Whether the command runs. `work` has a time limit, and needs a thread that ends with it."""
+        if runs := self._runs():
+            threading.Thread(target=work, name="end of a command", daemon=True).start()
+        return runs
 
 
 async def run(

@@ -1,4 +1,4 @@
-"""Kills a command in a container with its descendants, and leaves none of them to the container's first process.
+"""Ends a command in a container with its descendants, and leaves none of them to the container's first process.
 
 A process that dies hands its children, dead ones too, to process 1. PostgreSQL as process 1 takes one that died
 of a signal for a crashed server process, and restarts all others. So children die first, and their parent is killed
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from flota.worker.runtime import processes
 
-_SYSCALL, _SEIZE, _INTERRUPT = 24, 0x4206, 0x4207
+_DETACH, _SYSCALL, _SEIZE, _INTERRUPT = 17, 24, 0x4206, 0x4207
 # Stops at system calls are reported as SIGTRAP | 0x80.
 _TRACESYSGOOD = 1
 _ANY_CHILD = 0x40000000
@@ -23,13 +23,77 @@ _ANY_CHILD = 0x40000000
 _LIMIT = 3.0
 # Seconds to wait for a stop before looking at the children again: a parent in vfork(2) waits for its child.
 _STOPS_WITHIN = 0.2
+# Seconds for a parent to collect its dead children before it gets a signal that it may handle; some never do.
+_COLLECTS_WITHIN = 1.0
 _PAUSE = 0.000_2
+# Seconds between looks at a process that takes its time to end.
+_POLL = 0.01
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def kill(pid: int) -> None:
     """Blocks. Call it in a thread that ends afterwards: that lets go of a process that could not die yet."""
     _kill(pid, time.monotonic() + _LIMIT)
+
+
+def interrupt(pid: int, number: int) -> None:
+    """Send a signal to the command and its foreground processes, children first. Blocks, like `kill`."""
+    with suppress(ProcessLookupError):
+        _signal(pid, number, os.getpgid(pid), time.monotonic() + _LIMIT, insist=True)
+
+
+def end(pid: int, number: int, grace: float) -> None:
+    """Likewise, and `kill` it if it has not ended after `grace` seconds. Blocks, like `kill`."""
+    deadline = time.monotonic() + grace
+    with suppress(ProcessLookupError):
+        _signal(pid, number, os.getpgid(pid), deadline, insist=False)
+    while _is_alive(pid) and time.monotonic() < deadline:
+        time.sleep(_POLL)
+    if _is_alive(pid):
+        kill(pid)
+
+
+def _signal(pid: int, number: int, group: int, deadline: float, insist: bool) -> None:
+    """Without `insist` a process whose children outlast the deadline gets no signal."""
+    is_traced = _ptrace(_SEIZE, pid, _TRACESYSGOOD) and _ptrace(_INTERRUPT, pid)
+    pending = _wait(pid, time.monotonic() + _STOPS_WITHIN) if is_traced else None
+    signalled: set[int] = set()
+    alive: list[int] = []
+    patience = _COLLECTS_WITHIN
+    while patience > 0 and (children := [one for one in _children(pid) if not _is_spared(one, number, group)]):
+        alive = list(filter(_is_alive, children))
+        if new := set(alive) - signalled:
+            signalled |= new
+            for child in new:
+                _signal(child, number, group, deadline, insist)
+        if (now := time.monotonic()) > deadline:
+            break
+        if alive or not is_traced:
+            time.sleep(_POLL)
+        else:
+            if pending is not None:
+                _ptrace(_SYSCALL, pid, pending)
+            pending = _wait(pid, now + _STOPS_WITHIN)
+        if not alive:
+            patience -= time.monotonic() - now
+    if is_traced and pending is None and _ptrace(_INTERRUPT, pid):
+        pending = _wait(pid, time.monotonic() + _STOPS_WITHIN)
+    if _is_alive(pid) and (insist or not any(map(_is_alive, alive))):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+    if pending is not None:
+        _ptrace(_DETACH, pid, pending)
+
+
+def _is_spared(pid: int, number: int, group: int) -> bool:
+    """Whether it is meant to outlive the command: it ignores the signal (nohup), or is a job in the background."""
+    try:
+        state, _, own_group, _, _, foreground, *rest = _stat(pid)
+    except (OSError, ValueError):
+        return False
+    # proc(5): field 33 has the ignored signals.
+    is_ignored = int(rest[24]) >> (number - 1) & 1
+    return state != b"Z" and (bool(is_ignored) or int(own_group) not in (group, int(foreground)))
 
 
 def _kill(pid: int, deadline: float) -> None:
@@ -78,9 +142,14 @@ def _ptrace(request: int, pid: int, data: int = 0) -> bool:
 
 def _is_alive(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] != b"Z"
+        return _stat(pid)[0] != b"Z"
     except (OSError, IndexError):
         return False
+
+
+def _stat(pid: int) -> list[bytes]:
+    """The fields after the program's name."""
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
 
 
 def _children(pid: int) -> list[int]:

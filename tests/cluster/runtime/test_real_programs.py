@@ -1,5 +1,8 @@
 """What databases and their entry points need of a container. Needs root."""
 
+import signal
+from contextlib import aclosing
+
 import pytest
 
 from flota.worker.runtime.exec_spec import Execution
@@ -34,3 +37,21 @@ async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: World
 async def test_standard_output_can_be_opened_after_a_change_of_user(world: World, runtime: Runtime) -> None:
     container = world.container("stat -Lc %a /proc/1/fd/1 /proc/1/fd/2")
     assert await said(world, runtime, container) == ["666", "666"]
+
+
+@pytest.mark.parametrize("how", ["disconnect", "hang up", signal.SIGINT, signal.SIGTERM])
+async def test_a_command_that_is_interrupted_leaves_nothing_to_process_1(world: World, runtime: Runtime, how) -> None:
+    container = world.container("/bin/sleep", "1000")
+    await running(runtime, container)
+    line = "(sh -c 'echo started; exec sleep 100' | cat; true); sleep 100; true"
+    async with runtime.command(container.id, Execution(["/bin/sh", "-c", line], terminal=how == "hang up")) as command:
+        async with aclosing(command.output()) as output:
+            await anext(output)
+        if isinstance(how, str):
+            await command.end()
+        else:
+            command.signal(how)
+        assert await command.wait() == 128 + {"disconnect": signal.SIGTERM, "hang up": signal.SIGHUP}.get(how, how)
+    done = await runtime.execute(container.id, ["/bin/sh", "-c", "echo $$ /proc/[0-9]*"], limit=30)
+    own, *there = done.output.split()
+    assert set(there) == {"/proc/1", f"/proc/{own}"}
