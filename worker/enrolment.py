@@ -88,7 +88,7 @@ class Enrolment:
         )
         self._door.on_logs_change = self._logs.changed
         self._addresses = AddressHolder(self.identity, lambda: self.description.refresh_soon())
-        self.description = Description(self._describe, self._gauge, self._has_other_devices)
+        self.description = Description(self._describe, self._gauge, self._is_outdated)
         self.autonomy = Autonomy(
             config.node_id or self.identity.node_id,
             network,
@@ -178,6 +178,9 @@ class Enrolment:
             _network_devices(),
             door_faults=self._door.faults,
         )
+
+    def _is_outdated(self) -> bool:
+        return self._runtime.volumes.directory_changed() or self._has_other_devices()
 
     def _has_other_devices(self) -> bool:
         """Whether the machine has others than it was described with."""

@@ -80,6 +80,7 @@ class Volumes:
         # Copies that a transfer writes to.
         self.receiving: set[str] = set()
         self.directory = directory
+        self._stamp: tuple[int, int, int] | None = None
         # A lock exists as long as a task holds it or waits for it.
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
@@ -106,11 +107,13 @@ class Volumes:
             data = self.directory / name / "_data"
             if volume.options and not await asyncio.to_thread(mounts.is_mounted, data):
                 await volume_mounts.mount(name, volume.options, data)
-            if volume.options:
-                await shares.until_it_answers(data)
-            if not mount.volume_nocopy:
+        if volume.options:
+            # Not under the lock: a server that is gone for good must not keep the volume from getting new options.
+            await shares.until_it_answers(data, tuple(sorted(volume.options.items())))
+        if not mount.volume_nocopy:
+            async with self.lock(name):
                 await copy_up(content, data, users)
-            return data
+        return data
 
     async def hold(self, user: str, mount: Mount) -> Volume:
         """Create the volume of `mount` if needed; `user` uses it until `release`. Raises BadContainer, OSError."""
@@ -171,6 +174,14 @@ class Volumes:
         """All volumes, by name; a BrokenVolume for each that cannot be read."""
         names = sorted(os.listdir(self.directory)) if self.directory.is_dir() else []
         return [volume for name in names if (volume := self.get(name))]
+
+    def directory_changed(self) -> bool:
+        """Whether volumes may have come or gone since the last call, also by an operator's mount(8) or mv(1)."""
+        before, self._stamp = self._stamp, None
+        with suppress(OSError):
+            status = self.directory.stat()
+            self._stamp = status.st_dev, status.st_ino, status.st_ctime_ns
+        return self._stamp != before
 
     def users(self, name: str) -> set[str]:
         """The containers that use a volume."""

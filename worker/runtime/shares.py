@@ -49,7 +49,10 @@ async def call(key: Hashable, function: Callable[[], T]) -> T:
     return await done
 
 
-async def until_it_answers(path: Path) -> None:
-    """Wait until the file system of `path` answers, even with an error. No cache answers statfs(2) for a server."""
+async def until_it_answers(path: Path, mounted: Hashable = None) -> None:
+    """Wait until the file system of `path` answers, even with an error. No cache answers statfs(2) for a server.
+
+    `mounted` tells apart what is mounted there at different times: a call for the former may never return.
+    """
     with suppress(OSError):
-        await call(path, lambda: os.statvfs(path))
+        await call(path if mounted is None else (path, mounted), lambda: os.statvfs(path))

@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, cast
@@ -364,3 +365,39 @@ async def test_what_a_service_names_is_in_use(calls: VolumeCalls) -> None:
     with pytest.raises(Unavailable, match="nothing was pruned"):
         await calls.PruneVolumes(PruneVolumesRequest(all=True), NO_CONTEXT)
     await calls.RemoveVolume(RemoveVolumeRequest(name="spare"), NO_CONTEXT)
+
+
+@pytest.mark.needs("root")
+async def test_a_share_whose_server_is_gone_takes_new_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new, nothing = (tmp_path / name for name in ("old", "new", "nothing"))
+    old.mkdir()
+    new.mkdir()
+    hangs, answers = threading.Event(), threading.Event()
+
+    def statvfs(path: Path) -> None:
+        if path.samefile(old):
+            hangs.set()
+            answers.wait()
+
+    monkeypatch.setattr(os, "statvfs", statvfs)
+    volumes = Volumes(tmp_path / "volumes")
+    stuck = asyncio.create_task(volumes.use("one", share(old), nothing))
+    try:
+        await asyncio.to_thread(hangs.wait, 20)
+        async with asyncio.timeout(20):
+            assert (await volumes.use("two", share(new), nothing, new_options=True)).samefile(new)
+    finally:
+        answers.set()
+        await stuck
+        await volumes.release("one")
+        await volumes.release("two")
+
+
+async def test_a_disk_that_comes_or_goes_is_noticed(calls: VolumeCalls, tmp_path: Path) -> None:
+    volumes, away = calls.volumes, tmp_path / "away"
+    await create(calls, "data")
+    assert [volumes.directory_changed(), volumes.directory_changed()] == [True, False]
+    volumes.directory.rename(away)
+    assert [volumes.directory_changed(), volumes.directory_changed()] == [True, False]
+    away.rename(volumes.directory)
+    assert volumes.directory_changed()
