@@ -3,6 +3,7 @@
 When a node changes (label, role, resources), its tasks are checked against the constraints of their own spec and
 against what the node has. A running task that no longer fits is marked (`Task.evicted`), and the orchestrator moves it
 in its service's update order and pace (migration.py); others are told to stop. Either is REJECTED once it has stopped.
+So is a reader of a volume that has got a home on another node.
 Only active nodes: a drained one is emptied anyway, a paused one keeps what it has. Semantics: SwarmKit's
 manager/orchestrator/constraintenforcer, which stops all at once and judges by the service's newest constraints.
 """
@@ -13,15 +14,17 @@ from flota.manager.availability import availability
 from flota.manager.clock import Clock
 from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.decision_log import ENFORCER
+from flota.manager.orchestrator.leaving import has_limit_per_node
 from flota.manager.orchestrator.own_spec import fits_its_node
 from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, wanted
 from flota.manager.scheduler.demand import GenericPool
+from flota.manager.scheduler.homes import read_elsewhere
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import mode_of
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy, TaskState
 
 # Tasks that are looked at in one go: some milliseconds of work.
 _AT_ONCE = 500
@@ -58,7 +61,9 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
         ):
             groups += _evict(service, task, "assigned node no longer has the resources reserved for it", now)
             continue
-        if task.evicted:
+        if _can_move(task) and (home := read_elsewhere(task, tables)) is not None:
+            groups += _evict(service, task, f"volume {home.name}, which it reads, is on {home.hostname}", now)
+        elif task.evicted:
             stays = wanted(task, task.desired_state, now, "stays: its node suits it again", ENFORCER)
             stays.evicted = stays.status.error = ""
             groups.append(Group(node.id, update=[stays]))
@@ -66,6 +71,13 @@ def evicted(node: Node, tables: ReadTables, now: float) -> list[Group]:
         memory -= reserved.memory_bytes
         generic.take(task.assigned_generic)
     return groups
+
+
+def _can_move(task: Task) -> bool:
+    """Whether it has mounts, and a successor could run beside all other replicas."""
+    if not task.spec.container.mounts or not serves(task):
+        return False
+    return task.spec.restart.condition != RestartPolicy.CONDITION_NONE and not has_limit_per_node(task)
 
 
 def _evict(service: Service | None, task: Task, why: str, now: float) -> list[Group]:
@@ -81,7 +93,7 @@ class ConstraintEnforcer(WatchLoop):
     """A loop of the leader."""
 
     name = "constraint enforcer"
-    kinds = ("node",)
+    kinds = ("node", "task", "volume_home")
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
@@ -93,11 +105,17 @@ class ConstraintEnforcer(WatchLoop):
 
     def _note(self, events: Iterable[Event]) -> None:
         for event in events:
-            node, old = event.object, event.old
-            if not isinstance(node, Node) or event.kind == StoreAction.KIND_REMOVE:
+            thing, old = event.object, event.old
+            if event.kind == StoreAction.KIND_REMOVE:
                 continue
-            if not isinstance(old, Node) or is_news_for_tasks(old, node):
-                self._dirty[node.id] = None
+            if isinstance(thing, Task):
+                if _can_move(thing) and read_elsewhere(thing, self._store) is not None:
+                    self._dirty[thing.node_id] = None
+            elif isinstance(thing, VolumeHome):
+                if not isinstance(old, VolumeHome) or old.used_in_epoch != thing.used_in_epoch:
+                    self._dirty |= {node.id: None for node in self._store.nodes.by("volume", thing.name)}
+            elif isinstance(thing, Node) and (not isinstance(old, Node) or is_news_for_tasks(old, thing)):
+                self._dirty[thing.id] = None
 
     def _is_due(self) -> bool:
         return bool(self._dirty)

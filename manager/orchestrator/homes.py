@@ -5,6 +5,7 @@ back when a task that was set aside runs on instead of its stand-in. A node that
 its hostname gets its homes back. A home without a volume is deleted.
 """
 
+import copy
 from collections.abc import Iterable, Iterator
 
 import structlog
@@ -55,12 +56,16 @@ def _is_live(task: Task) -> bool:
 
 
 def tend(tx: Transaction, home_id: str) -> None:
-    """Delete a home that has no volume, or give it to its node under that one's new id."""
+    """Record that a home has data, delete one that has no volume, or give it to its node under that one's new id."""
     home = tx.volume_homes.get(home_id)
     if home is None:
         return
     if tx.nodes.get(home.node_id) is not None:
-        if homes.is_void(home, tx):
+        if (epoch := _used_in_epoch(home, tx)) != home.used_in_epoch:
+            home = copy.deepcopy(home)
+            home.used_in_epoch = epoch
+            (tx.remove if homes.is_void(home, tx) else tx.update)(home)
+        elif homes.is_void(home, tx):
             tx.remove(home)
     elif (node := _joined_again(home, tx)) is not None:
         homes.write(tx, home, node)
@@ -68,16 +73,35 @@ def tend(tx: Transaction, home_id: str) -> None:
         tx.remove(home)
 
 
+def _used_in_epoch(home: VolumeHome, tables: ReadTables) -> int:
+    """A report alone may be older than a `volume rm`; with a task that has run, it is not."""
+    writers = [service for name in home.writers if (service := tables.services.by_name(name)) is not None]
+    if not services_naming({home.name}, writers, None):
+        return 0
+    if home.used_in_epoch == home.epoch or all(
+        node.id != home.node_id for node in tables.nodes.by("volume", home.name)
+    ):
+        return home.used_in_epoch
+    tasks = (task for one in writers for task in tables.tasks.by("service", one.id) if task.node_id == home.node_id)
+    return home.epoch if any(map(homes.has_run, homes.mounting(home.name, tasks))) else home.used_in_epoch
+
+
 def _joined_again(home: VolumeHome, tables: ReadTables) -> Node | None:
     same = [node for node in tables.nodes.by("volume", home.name) if node.description.hostname == home.hostname]
     return same[0] if len(same) == 1 else None
+
+
+def _may_drop_volumes(old: Service, service: Service) -> bool:
+    """The previous spec's volumes are in use until its update is over."""
+    mounts = [one.task.container.mounts for one in (old.spec, service.previous_spec) if one.task.container.mounts]
+    return any(one != service.spec.task.container.mounts for one in mounts)
 
 
 class Homes(WatchLoop):
     """A loop of the leader."""
 
     name = "homes"
-    kinds = ("task", "node", "service", "cluster")
+    kinds = ("task", "node", "service", "cluster", "volume_home")
 
     def __init__(self, store: Store, clock: Clock) -> None:
         super().__init__(store, clock)
@@ -113,12 +137,20 @@ class Homes(WatchLoop):
                 }
             elif isinstance(thing, Service):
                 self._touch_service(thing)
+                if isinstance(old, Service) and _may_drop_volumes(old, thing):
+                    name = thing.spec.annotations.name
+                    self._homes |= {home.id: None for home in self._store.volume_homes if name in home.writers}
+            elif isinstance(thing, VolumeHome) and not removed and thing.used_in_epoch != thing.epoch:
+                self._homes[thing.id] = None
             elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:
                 for service in self._store.services:
                     self._touch_service(service)
 
     def _note_task(self, task: Task, removed: bool) -> None:
         self._tasks[task.id] = None
+        if homes.has_run(task):
+            there = self._store.volume_homes.by("node", task.node_id)
+            self._homes |= {home.id: None for home in there if home.used_in_epoch != home.epoch}
         if removed or not _is_live(task):
             self._touch_homes("node", task.node_id)
             service = self._store.services.get(task.service_id)

@@ -106,6 +106,11 @@ def _suits(task: Task, other: Node, tables: ReadTables) -> bool:
     return True
 
 
+def has_limit_per_node(task: Task) -> bool:
+    """Whether a node takes only some of its service's tasks."""
+    return bool(task.spec.placement.max_replicas) or _is_one_per_node(task)
+
+
 def _is_one_per_node(task: Task) -> bool:
     avoided = (one.service for one in affinities_of(task.spec.placement.constraints) if not one.same)
     return bool(host_ports(task)) or task.service_annotations.name in avoided

@@ -33,6 +33,8 @@ class Binding:
     # The hostname of the node to which it is being moved; while it is `held`, the task gets no node at all.
     moves_to: str = ""
     held: bool = False
+    # For users: why no node will do for now.
+    obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)

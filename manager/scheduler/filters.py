@@ -127,8 +127,8 @@ def _other_holders(demand: Demand, info: NodeInfo, nodes: NodeSet) -> str:
 def _awaited_home(demand: Demand, nodes: NodeSet) -> str:
     """Which volumes a task waits for, and what keeps it from their node."""
     where = ", ".join(f"volume {home.volume} on {' or '.join(home.hostnames)}" for home in demand.homes)
-    if lost := next((home for home in demand.homes if not home.node_ids), None):
-        return f"waits for {where}: that node has lost it; `flota volume promote {lost.volume}` goes on from a copy"
+    if blocked := next((home for home in demand.homes if home.obstacle), None):
+        return f"waits for volume {blocked.volume} on {' and '.join(blocked.hostnames)}: {blocked.obstacle}"
     info = nodes.nodes.get(demand.homes[0].node_ids[0])
     if info is None:
         return f"waits for {where}: that node was removed"

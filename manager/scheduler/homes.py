@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
 from flota.manager.availability import availability
+from flota.manager.scheduler import external_volumes
 from flota.manager.scheduler.demand import Binding, Demand
 from flota.manager.store import ReadTables, Transaction
 from flota.specs.constraints import node_fits
@@ -57,7 +58,12 @@ def has_run(task: Task) -> bool:
 
 def is_void(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether its node answers, and has no such volume: that was removed, or no task got as far as creating it."""
-    return _is_missing(home, tables) and not _is_insured(home, tables)
+    return is_missing(home, tables) and not _is_insured(home, tables) and not _has_data(home)
+
+
+def _has_data(home: VolumeHome) -> bool:
+    """Whether its node has had data that a service still counts on: `volume rm` cannot be why it is missing."""
+    return home.used_in_epoch == home.epoch > 0
 
 
 def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
@@ -66,16 +72,17 @@ def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
     return has_copies and any(tables.services.by_name(writer) is not None for writer in home.writers)
 
 
-def _is_missing(home: VolumeHome, tables: ReadTables) -> bool:
+def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether its node answers without the volume, and no report of it is on its way."""
     node = tables.nodes.get(home.node_id)
     if node is None or node.status.state != NodeState.NODE_STATE_READY or _reports(node, home.name):
         return False
     if home.move.phase == VolumeMove.PHASE_ARRIVED:
         # The node's report of it is on its way.
         return False
-    return _is_insured(home, tables) or all(
-        is_terminal(task) and not has_run(task) for task in mounting(home.name, tables.tasks.by("node", node.id))
-    )
+    if _has_data(home) or _is_insured(home, tables):
+        return True
+    return all(is_terminal(one) and not has_run(one) for one in mounting(home.name, tables.tasks.by("node", node.id)))
 
 
 def _reports(node: Node, name: str) -> bool:
@@ -89,7 +96,7 @@ def own_home(name: str, service_name: str, tables: ReadTables) -> VolumeHome | N
 
 def _home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | None:
     homes = tables.volume_homes.by("name", name)
-    newest = max(homes, key=lambda home: (home.meta.version.index, home.id), default=None)
+    newest = max(homes, key=lambda home: (home.epoch, home.id), default=None)
     return own_home(name, service.spec.annotations.name, tables) or newest
 
 
@@ -123,8 +130,19 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
-    """Whether the task mounts a volume that has a home, or gets one."""
-    return any(_followed(task, tables))
+    """Whether the task mounts a volume that has a home, gets one, or binds it without one."""
+    return any(_followed(task, tables)) or any(_external_bindings(task, tables))
+
+
+def _external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or not (mounts := written_alone(service.spec)):
+        return
+    local = local_volumes(task, tables)
+    for mount in mounts:
+        name = expand(mount.source, task, None)
+        if name not in local and mounting(name, [task]):
+            yield from external_volumes.bindings(task, service, name, mount, last_run(name, service, tables), tables)
 
 
 def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
@@ -140,6 +158,25 @@ def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
         if _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY
         and (home := _home_for(name, service, tables))
     ]
+
+
+def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
+    """A home to which a reader has to go: it was placed before there was one, and sees nothing that is written.
+
+    Only if that node may take the task, and the task leaves no data of its own behind.
+    """
+    for service, name, mount, writers in _followed(task, tables):
+        home = _home_for(name, service, tables)
+        if home is None or home.node_id == task.node_id or not _has_data(home) or is_moving(home):
+            continue
+        if (
+            _rule(name, mount, service, writers, tables) in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
+            and all(one.read_only for one in local_volumes(task, tables).values())
+            and _may_take(task, tables.nodes.get(home.node_id))
+            and all(home.node_id in binding.node_ids for binding in bindings(task, tables))
+        ):
+            return home
+    return None
 
 
 def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
@@ -203,14 +240,14 @@ def _may_take(task: Task, node: Node | None) -> bool:
 
 def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
     """For each volume that binds the task, the nodes to which it may go."""
-    found = []
+    found = list(_external_bindings(task, tables))
     for service, name, mount, writers in _followed(task, tables):
         places = _places(name, service, writers, tables)
         rule = _rule(name, mount, service, writers, tables)
         home = _home_for(name, service, tables)
-        if home is not None and _is_insured(home, tables) and _is_missing(home, tables):
+        if home is not None and _is_irreplaceable(home, rule, tables) and is_missing(home, tables):
             if rule != OnLoss.ON_LOSS_EMPTY:
-                found.append(Binding(name, (), (home.hostname,)))
+                found.append(Binding(name, (), (home.hostname,), obstacle=_lost_in_words(home)))
             continue
         if rule == OnLoss.ON_LOSS_EMPTY:
             places = {id: places[id] for id in places if _may_take(task, tables.nodes.get(id))}
@@ -220,6 +257,20 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
             binding = Binding(name, tuple(sorted(places)), tuple(sorted(places.values())))
             found.append(_with_move(binding, _home_for(name, service, tables), tables))
     return tuple(found)
+
+
+def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
+    """Whether an empty directory may not take its place on its own node."""
+    return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
+
+
+def _lost_in_words(home: VolumeHome) -> str:
+    if home.copies:
+        return f"that node has lost it; `flota volume promote {home.name}` goes on from a copy"
+    return (
+        "that node has lost it; mount its disk, restore a backup, "
+        f"or start empty with `flota volume create --node {home.hostname} {home.name}`"
+    )
 
 
 def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) -> Binding:
@@ -244,7 +295,7 @@ def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables:
 def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
     """The demand with the task's bindings, which take the place of `affinity=node` for their volumes."""
     followed = {name for _, name, _, _ in _followed(task, tables)}
-    if not followed:
+    if not followed and not any(_external_bindings(task, tables)):
         return demand
     others = tuple(name for name in demand.volumes if name not in followed)
     return replace(demand, homes=bindings(task, tables), volumes=others)
@@ -278,9 +329,9 @@ def existing_volumes(task: Task, node: Node, tables: ReadTables) -> list[str]:
     """For Task.existing_volumes: a node may lose its disk between the assignment and the start."""
     return [
         name
-        for service, name, mount, _ in _followed(task, tables)
+        for service, name, mount, writers in _followed(task, tables)
         if (home := _home_for(name, service, tables)) is not None
-        and (is_copied(mount) or _is_insured(home, tables))
+        and (is_copied(mount) or _is_irreplaceable(home, _rule(name, mount, service, writers, tables), tables))
         and (_reports(node, name) or (home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED))
     ]
 

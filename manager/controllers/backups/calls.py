@@ -228,7 +228,7 @@ def _not_found(location: BackupLocation, target: BackupTarget) -> Iterator[None]
 
 def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
     """No node except `but` has data under this name, or is about to. A removed node does not count."""
-    kept = (home.node_id for home in tables.volume_homes.by("name", name) if not homes.is_void(home, tables))
+    kept = (home.node_id for home in tables.volume_homes.by("name", name) if not homes.is_missing(home, tables))
     for node in [*tables.nodes.by("volume", name), *filter(None, map(tables.nodes.get, kept))]:
         if node.id != but:
             raise AlreadyExists(

@@ -1730,6 +1730,7 @@ class VolumeHome(_message.Message):
     HOSTNAME_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
     WRITERS_FIELD_NUMBER: _builtins.int
+    USED_IN_EPOCH_FIELD_NUMBER: _builtins.int
     MOVE_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     COPY_TROUBLE_FIELD_NUMBER: _builtins.int
@@ -1743,6 +1744,8 @@ class VolumeHome(_message.Message):
     """Of that node, for when it has been removed."""
     epoch: _builtins.int
     """Begins with 1, and rises with every change of node_id. Of two directories, that of the higher epoch is the newer."""
+    used_in_epoch: _builtins.int
+    """The epoch in which a task has run with the volume and its node has reported it; 0 once no writer mounts it."""
     copy_trouble: _builtins.str
     """Why there are too few copies, or too old ones; empty while they are as the writer's mount asks."""
     @_builtins.property
@@ -1777,6 +1780,7 @@ class VolumeHome(_message.Message):
         hostname: _builtins.str = ...,
         epoch: _builtins.int = ...,
         writers: _abc.Iterable[_builtins.str] | None = ...,
+        used_in_epoch: _builtins.int = ...,
         move: Global___VolumeMove | None = ...,
         copies: _abc.Iterable[Global___VolumeCopy] | None = ...,
         copy_trouble: _builtins.str = ...,
@@ -1785,7 +1789,7 @@ class VolumeHome(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "move", b"move", "promoted", b"promoted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "writers", b"writers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "copy_trouble", b"copy_trouble", "epoch", b"epoch", "former_homes", b"former_homes", "hostname", b"hostname", "id", b"id", "meta", b"meta", "move", b"move", "name", b"name", "node_id", b"node_id", "promoted", b"promoted", "used_in_epoch", b"used_in_epoch", "writers", b"writers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

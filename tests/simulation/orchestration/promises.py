@@ -219,7 +219,8 @@ def _is_late_original(service: Service, new: Program, old: Program) -> bool:
 
 def _moves_with_volume(program: Program) -> bool:
     task = program.machine.world.store.tasks.get(program.task.id) or program.task
-    return any(one.by == "move" and one.text.startswith("volume ") for one in task.decisions)
+    is_evicted = task.evicted.startswith("volume ")
+    return is_evicted or any(one.by == "move" and one.text.startswith("volume ") for one in task.decisions)
 
 
 def _is_announced(machine: Machine) -> bool:

@@ -256,3 +256,106 @@ async def test_an_update_that_cannot_reach_the_home_fails_at_its_deadline(world:
     assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_PAUSED
     assert world.runs(service_id) == [program]
     assert program.ended is None
+
+
+async def lose(world: Weather, machine) -> None:
+    await world.change_node(machine.id, lambda node: node.description.ClearField("volumes"))
+
+
+@story(3)
+async def test_a_home_that_returns_without_its_volume_is_waited_for(world: Weather) -> None:
+    await set_swarm(world)
+    db = await world.deploy(database(world, "db"))
+    [home] = machines(world, db)
+    await report(world, home)
+    await asyncio.sleep(1)
+    await home.lose_power()
+    await lose(world, home)
+    home.boot()
+    await asyncio.sleep(60)
+    assert len(world.runs(db)) == 1
+    assert "that node has lost it; mount its disk" in errors(world, db)
+    await report(world, home)
+    await asyncio.sleep(10)
+    assert [list(program.task.existing_volumes) for program in world.programs(db)] == [["data"]]
+
+
+@pytest.mark.parametrize("how", ["service", "mount"])
+@story(2)
+async def test_a_volume_that_was_removed_on_purpose_is_made_anew(world: Weather, how: str) -> None:
+    await set_swarm(world)
+    spec = database(world, "db")
+    db = await world.deploy(spec)
+    [home] = machines(world, db)
+    await report(world, home)
+    await asyncio.sleep(1)
+    if how == "service":
+        await world.remove(db)
+    else:
+        await update(world, db, lambda changed: changed.task.container.ClearField("mounts"))
+    await asyncio.sleep(15)
+    await lose(world, home)
+    if how == "service":
+        db = await world.deploy(spec)
+    else:
+        await update(world, db, lambda changed: changed.task.container.mounts.extend(spec.task.container.mounts))
+    assert [len(program.task.spec.container.mounts) for program in world.programs(db)] == [1]
+
+
+@pytest.mark.parametrize("limit", [0, 1])
+@story(3)
+async def test_readers_that_came_first_go_to_the_home_if_they_fit(world: Weather, limit: int) -> None:
+    await set_swarm(world)
+    spec = database(world, "reader", replicas=3, read_only=True)
+    spec.task.placement.max_replicas = limit
+    reader = await world.deploy(spec)
+    for machine in world.machines:
+        await report(world, machine)
+    db = await world.deploy(database(world, "db"))
+    await asyncio.sleep(60)
+    assert len(machines(world, reader)) == 3
+    assert set(machines(world, reader)) == set(world.machines if limit else machines(world, db))
+
+
+@story(3)
+async def test_the_writer_of_a_bound_directory_leaves_its_node_only_for_a_drain(world: Weather) -> None:
+    await set_swarm(world)
+    spec = database(world, "db", volume_driver={"options": {"type": "none", "o": "bind", "device": "/srv/db"}})
+    db = await world.deploy(spec)
+    [first] = machines(world, db)
+    await world.deploy(world.spec("load", 3, on=first))
+    await update(world, db)
+    await first.lose_power()
+    await asyncio.sleep(30)
+    first.boot()
+    await asyncio.sleep(30)
+    assert [program.machine for program in world.runs(db)] == [first] * 3
+    await world.set_availability(first.id, DRAIN)
+    await asyncio.sleep(30)
+    assert machines(world, db) not in ([], [first])
+
+
+@pytest.mark.parametrize("old_node", ["slow", "silent", "dead"])
+@story(2)
+async def test_a_share_has_one_writer_when_its_service_is_made_anew(world: Weather, old_node: str) -> None:
+    await set_swarm(world)
+    world.faults.stop = (8.0, 8.0)
+    first, second = world.machines
+    driver = {"options": {"type": "nfs", "device": ":/export"}}
+    old = await world.deploy(database(world, "db", on=first, volume_driver=driver))
+    await report(world, first)
+    if old_node != "slow":
+        first.cut()
+        await asyncio.sleep(30)
+    await world.remove(old)
+    new = await world.create(database(world, "db", on=second, volume_driver=driver))
+    await asyncio.sleep(2 if old_node == "slow" else 100)
+    assert "of a removed service may still write to it" in errors(world, new)
+    if old_node == "dead":
+        await first.lose_power()
+        await world.set_availability(first.id, DRAIN)
+    else:
+        first.set()
+    await asyncio.sleep(30)
+    assert machines(world, new) == [second]
+    check_data(world)
