@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from flota.manager.scheduler.homes import last_run, mounting, own_home
 from flota.manager.store import ReadTables
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.replicas import replicas_of
 from flota.specs.rules.backups import mount_of
 from flota.specs.task_templates import expand
 from flota.specs.volume_writers import is_only_writer
@@ -56,9 +57,8 @@ def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTabl
     """A volume that no task has created yet has none."""
     tasks = tables.tasks.by("service", service.id)
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
-    slots = {task.slot for task in wanted} or range(1, max(service.spec.replicated.replicas, 1) + 1)
-    blank = (Task(service_id=service.id, service_annotations=service.spec.annotations, slot=slot) for slot in slots)
-    for name in sorted({expand(mount.source, task, None) for task in blank}):
+    blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
+    for name in sorted({expand(mount.source, blank, None, slot) for slot in _slots(service, tasks, tables)}):
         holders, homes = tables.nodes.by("volume", name), tables.volume_homes.by("name", name)
         if is_only_writer(service.spec, mount) or is_share(name, holders) or (mount.read_only and homes):
             home = own_home(name, service.spec.annotations.name, tables) or next(iter(homes), None)
@@ -68,6 +68,15 @@ def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTabl
         else:
             used = {task.node_id for task in wanted}
             yield from (Series(plan, name, node.id, True, service) for node in holders if not used or node.id in used)
+
+
+def _slots(service: Service, tasks: list[Task], tables: ReadTables) -> set[str]:
+    """The values of {{.Task.Slot}}, which for a global service are ids of nodes."""
+    if service.spec.HasField("global") or service.spec.HasField("global_job"):
+        return {node.id for node in tables.nodes}
+    # A task that has failed for good is no longer wanted, and its slot still has its data.
+    kept = (task.slot for task in tasks if task.desired_state != TaskState.TASK_STATE_REMOVE)
+    return set(map(str, set(kept) or range(1, max(replicas_of(service), 1) + 1)))
 
 
 def is_share(name: str, holders: list[Node]) -> bool:

@@ -30,8 +30,9 @@ from flota.v1.backups_pb2 import (
     SetBackupTargetRequest,
 )
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
-from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.objects_pb2 import Task, VolumeHome
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
+from flota.v1.types_pb2 import TaskState, Volume
 from flota.v1.users_pb2 import User, UserRole
 from tests.unit.control.cluster import Cluster
 
@@ -161,6 +162,24 @@ async def test_each_slot_and_each_directory_of_several_replicas_is_backed_up(swa
         await swarm.calls.BackUp(BackUpRequest(location={"volume": "logs"}), None)
     with pytest.raises(InvalidArgument, match="volume"):
         await swarm.calls.BackUp(BackUpRequest(location={"volume": "a/b"}), None)
+
+
+@in_virtual_time
+async def test_slots_of_a_global_service_and_slots_that_have_failed_are_backed_up(swarm: Swarm) -> None:
+    await swarm.add_node("w0")
+    node = copy.deepcopy(swarm.node("w0"))
+    names = [f"part-{slot}" for slot in (1, 2, node.id)]
+    node.description.volumes.extend(Volume(name=name) for name in names)
+    await swarm.put(node)
+    await swarm.create("part-{{.Task.Slot}}", replicas=2)
+    [service] = map(copy.deepcopy, swarm.store.services)
+    for slot, desired in ((1, TaskState.TASK_STATE_RUNNING), (2, TaskState.TASK_STATE_SHUTDOWN)):
+        task = Task(id=f"t{slot}", service_id=service.id, slot=slot, desired_state=desired)
+        await swarm.store.update(lambda tx, task=task: tx.create(task))
+    assert [one.volume for one in planned(swarm.store).values()] == names[:2]
+    getattr(service.spec, "global").SetInParent()
+    await swarm.put(service)
+    assert [one.volume for one in planned(swarm.store).values()] == names[2:]
 
 
 @in_virtual_time
