@@ -251,6 +251,7 @@ class StandaloneContainer:
                 self._stop_requested.set()
         if wanted.HasField("resources"):
             spec.resources.CopyFrom(wanted.resources)
+        self.record.asked = wanted.asked or self.record.asked
         self._save()
         self._record_event("update", self.record)
 

@@ -157,6 +157,13 @@ def asked_to_remember(given: Fields, host: Fields, bare: Sequence[str] | None = 
     return json.dumps(kept, separators=(",", ":")).encode() if any(kept.values()) else b""
 
 
+def asked_after_update(plain: PlainContainer, changed: Mapping[str, int]) -> tuple[bytes, Fields]:
+    """What is remembered once these fields of HostConfig have changed, and that HostConfig."""
+    host = _asked(plain, "HostConfig") | dict(changed)
+    kept = {"Config": config_as_asked(plain), "HostConfig": host}
+    return json.dumps(kept, separators=(",", ":")).encode(), Fields(host)
+
+
 def _kept(given: Fields, names: Mapping[str, type]) -> Json:
     """The fields that have a value, of the type that clients expect."""
     return {name: value for name, kind in names.items() if (value := given.raw(name)) and type(value) is kind}

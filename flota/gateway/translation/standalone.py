@@ -16,7 +16,7 @@ from flota.gateway.translation import unsupported
 from flota.gateway.translation.container_inspected import environment
 from flota.gateway.translation.containers import health_config
 from flota.gateway.translation.fields import INT32, Fields
-from flota.gateway.translation.host_config import asked_to_remember
+from flota.gateway.translation.host_config import asked_after_update, asked_to_remember
 from flota.gateway.translation.host_options import host_options
 from flota.gateway.translation.standalone_mounts import Lent, mounts
 from flota.rpc.errors import InvalidArgument, Unsupported
@@ -119,7 +119,11 @@ def update_of(plain: PlainContainer, given: Fields) -> UpdateContainerRequest:
     resources = request.resources
     resources.CopyFrom(plain.task.spec.resources)
     resources.limits.memory_bytes = given.number("Memory") or resources.limits.memory_bytes
-    resources.limits.nano_cpus = given.number("NanoCpus") or _quota(given) or resources.limits.nano_cpus
+    if changed := {name: given.number(name) for name in ("CpuPeriod", "CpuQuota") if given.number(name)}:
+        request.asked, host = asked_after_update(plain, changed)
+        if host.number("CpuQuota"):
+            resources.limits.nano_cpus = _quota(host)
+    resources.limits.nano_cpus = given.number("NanoCpus") or resources.limits.nano_cpus
     resources.reservations.memory_bytes = given.number("MemoryReservation") or resources.reservations.memory_bytes
     resources.memory_swap_bytes = given.number("MemorySwap") or resources.memory_swap_bytes
     resources.cpu_shares = given.number("CpuShares", _SHARES) or resources.cpu_shares

@@ -575,11 +575,14 @@ class UpdateContainerRequest(_message.Message):
     RESTART_FIELD_NUMBER: _builtins.int
     UNLESS_STOPPED_FIELD_NUMBER: _builtins.int
     UNLINK_FIELD_NUMBER: _builtins.int
+    ASKED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     unless_stopped: _builtins.bool
     """With restart: see PlainContainer."""
     unlink: _builtins.str
     """The alias of a link to remove."""
+    asked: _builtins.bytes
+    """PlainContainer.asked from now on; empty = as before."""
     @_builtins.property
     def resources(self) -> _types_pb2.ResourceRequirements:
         """What it may use from now on; unset = as before."""
@@ -596,10 +599,11 @@ class UpdateContainerRequest(_message.Message):
         restart: _types_pb2.RestartPolicy | None = ...,
         unless_stopped: _builtins.bool = ...,
         unlink: _builtins.str = ...,
+        asked: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["resources", b"resources", "restart", b"restart"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "resources", b"resources", "restart", b"restart", "unless_stopped", b"unless_stopped", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked", b"asked", "id", b"id", "resources", b"resources", "restart", b"restart", "unless_stopped", b"unless_stopped", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,7 +11,7 @@ from flota.gateway.translation.container import Local
 from flota.gateway.translation.container_inspected import inspected
 from flota.gateway.translation.fields import Fields
 from flota.gateway.translation.requests import network_spec, service_spec
-from flota.gateway.translation.standalone import plain_container
+from flota.gateway.translation.standalone import plain_container, update_of
 from flota.rpc.errors import FlotaError
 from flota.v1.types_pb2 import Mount
 
@@ -109,6 +109,16 @@ def test_inspect_shows_what_was_given_and_changes_nothing_else(field: str) -> No
         assert shown[part][field] == (value | {"MaximumRetryCount": 0} if field == "RestartPolicy" else value)
         changed = {name for name, one in shown["HostConfig"].items() if one and one != usual["HostConfig"].get(name)}
         assert changed <= {field, "MemorySwap", "NetworkMode"}
+
+
+def test_an_updated_quota_is_shown_and_counts_in_the_containers_own_period() -> None:
+    plain = plain_container("c", Fields({"Image": "i", "HostConfig": {"CpuPeriod": 50000, "CpuQuota": 25000}}), IMAGE)
+    request = update_of(plain, Fields({"CpuQuota": 50000}))
+    assert request.resources.limits.nano_cpus == 10**9
+    plain.asked = request.asked
+    plain.task.spec.resources.CopyFrom(request.resources)
+    shown = inspected(Local(plain.task, plain), {}, IMAGE, {})["HostConfig"]
+    assert (shown["CpuPeriod"], shown["CpuQuota"], shown["NanoCpus"]) == (50000, 50000, 0)
 
 
 @pytest.mark.parametrize("field", ENDPOINT)
