@@ -1,17 +1,21 @@
-"""What schedules cost a leader: `python -m bench.schedules [--count N] [--json]`.
+"""What schedules and followed stacks cost a leader: `python -m bench.schedules [--count N] [--stacks N] [--json]`.
 
 A lab of a manager and a worker. The manager's processor time is measured while it is idle: empty, with N jobs that are
-due once a year, and with a notifier as well. Needs root.
+due once a year, with a notifier as well, and with stacks that each look at a repository of their own once a minute.
+git's client counts; its server runs on the worker. Needs root.
 """
 
 import argparse
 import json
 import os
+import subprocess
 import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import grpc
 
-from bench.processor import used_seconds
+from bench.processor import children_seconds, used_seconds
 from flota.lab import Lab
 from flota.v1.control_pb2 import CreateServiceRequest
 from flota.v1.control_pb2_grpc import ControlStub
@@ -23,12 +27,16 @@ _WINDOW, _SETTLE = 65.0, 5.0
 _ZONES = ("Europe/Madrid", "America/New_York", "Asia/Tokyo")
 
 
+def _used(lab: Lab) -> float:
+    return used_seconds(lab, "m1") + children_seconds(lab, "m1")
+
+
 def idle_percent(lab: Lab) -> float:
     """Of one core, for all processes of the manager's machine."""
     time.sleep(_SETTLE)
-    before, began = used_seconds(lab, "m1"), time.monotonic()
+    before, began = _used(lab), time.monotonic()
     time.sleep(_WINDOW)
-    return 100 * (used_seconds(lab, "m1") - before) / (time.monotonic() - began)
+    return 100 * (_used(lab) - before) / (time.monotonic() - began)
 
 
 def create_jobs(lab: Lab, count: int) -> None:
@@ -44,14 +52,29 @@ def create_jobs(lab: Lab, count: int) -> None:
             control.CreateService(CreateServiceRequest(spec=spec), timeout=60)
 
 
-def measure(count: int) -> dict[str, float]:
-    with Lab.up(f"b{os.getpid()}", managers=1, workers=1) as lab:
+def follow_stacks(lab: Lab, count: int, folder: Path) -> None:
+    (folder / "compose.yml").write_text("services: {web: {image: 'busybox:latest', deploy: {replicas: 0}}}")
+    for command in ("init -q -b main", "add .", "-c user.name=bench -c user.email=bench@example.com commit -qm one"):
+        subprocess.run(["git", "-C", folder, *command.split()], check=True)
+    server = lab.nodes["w1"]
+    server.exec(["git", "daemon", "--detach", "--export-all", f"--listen={server.address}", f"--base-path={folder}"])
+    for number in range(count):
+        (folder / f"{number}.git").symlink_to(".git")
+        lab.nodes["m1"].flota("stack", "follow", "-d", f"s{number}", "--git", f"git://{server.address}/{number}.git")
+    while set(lab.nodes["m1"].flota("stack", "ls", "--format", "{{.State}}").split()) != {"synced"}:
+        time.sleep(2)
+
+
+def measure(count: int, stacks: int) -> dict[str, float]:
+    with Lab.up(f"b{os.getpid()}", managers=1, workers=1) as lab, TemporaryDirectory() as folder:
         found = {"empty": idle_percent(lab)}
         create_jobs(lab, count)
         found["schedules"] = idle_percent(lab)
         # Nothing is wrong, so nothing is sent there.
         lab.nodes["m1"].flota("notify", "add", f"json://{lab.nodes['w1'].address}:9")
         found["schedules_and_notifier"] = idle_percent(lab)
+        follow_stacks(lab, stacks, Path(folder))
+        found["and_followed_stacks"] = idle_percent(lab)
         return found
 
 
@@ -59,9 +82,10 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=1000, help="scheduled jobs (1000)")
+    parser.add_argument("--stacks", type=int, default=100, help="followed stacks (100)")
     parser.add_argument("--json", action="store_true", help="the figures for programs")
     asked = parser.parse_args()
-    found = measure(asked.count)
+    found = measure(asked.count, asked.stacks)
     if asked.json:
         print(json.dumps({"percent_of_a_core": found, "goal_more_percent": GOAL_PERCENT}))
         return

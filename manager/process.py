@@ -36,6 +36,9 @@ from flota.manager.controllers.copies.loop import Copies
 from flota.manager.controllers.copies.nodes import CalledNodes
 from flota.manager.controllers.copies.service import VolumeCopies
 from flota.manager.controllers.features import Features
+from flota.manager.controllers.following.images import FollowedImages
+from flota.manager.controllers.following.loop import FollowedStacks
+from flota.manager.controllers.following.repository import Repositories
 from flota.manager.controllers.leases import WriterLeases
 from flota.manager.controllers.load import LoadController
 from flota.manager.controllers.moves.loop import Moves
@@ -156,6 +159,11 @@ class Manager:
         self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file)
         transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
         self._moves = Moves(self.store, clock, transfers, rng)
+        state, run = Path(config.raft_directory).parent, Path(config.socket).parent
+        repositories = Repositories(state / "checkouts", run / "checkouts", run / "flota.sock")
+        self._followed = self._control.followed = FollowedStacks(
+            self._operations, repositories, self._control.followers
+        )
         self._here = ManagerHere()
         self._store_metrics, self._raft_metrics = StoreMetrics(self.store), RaftMetrics()
         identity = self._identity
@@ -342,6 +350,8 @@ class Manager:
             self._control,
             self._audit,
             StackController(self._operations, self._control.warnings),
+            self._followed,
+            FollowedImages(self._operations),
             Features(self.store, self._members, self._level_of, self.config.node_id),
             UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
             BackupLoop(self._backups),

@@ -50,6 +50,10 @@ def set_extension(spec: ServiceSpec, service: Map, spot: Spot) -> None:
     spec.muted = not said.get("notify", True)
     given = (each for each in release_settings.SETTINGS if each.name in said)
     set_values(spec, {each.name: syntax_of(each).parse(str(said[each.name])) for each in given})
+    if said.get("follow_image", "follow_image_every" in said):
+        spec.follow_image.SetInParent()
+        if "follow_image_every" in said:
+            spec.follow_image.every.CopyFrom(duration_message(parse_duration(said["follow_image_every"])))
     if "sleep_after" in said:
         spec.sleep_after.CopyFrom(duration_message(parse_duration(said["sleep_after"])))
     for phase in _PHASES:
@@ -117,6 +121,10 @@ def extension_tree(spec: ServiceSpec) -> dict[str, Any]:
     if job.max_concurrent and job.max_concurrent != job.total_completions:
         tree["max_concurrent"] = job.max_concurrent
     tree |= {setting.name: text for setting, text in texts_of(spec)}
+    if spec.HasField("follow_image"):
+        tree["follow_image"] = True
+        if spec.follow_image.HasField("every"):
+            tree["follow_image_every"] = format_duration(nanoseconds_of(spec.follow_image.every))
     if spec.HasField("sleep_after"):
         tree["sleep_after"] = format_duration(nanoseconds_of(spec.sleep_after))
     for phase in _PHASES:

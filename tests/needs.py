@@ -44,6 +44,7 @@ TOOLS: dict[str, Path | str] = {
     "restic": "restic",
     "runc": CACHE / "runc/runc",
     "skopeo": "skopeo",
+    "sops": CACHE / "sops/bin/sops",
     "ssh": "ssh",
     "sshd": CACHE / "ssh/sshd",
     "traefik": CACHE / "traefik/bin/traefik",

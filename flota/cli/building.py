@@ -32,21 +32,31 @@ async def build_all(session: Session, builds: Iterable[Build], *, quiet: bool = 
     for one in builds:
         sys.stdout.write(f"Building {one.names[0]}\n")
         sys.stdout.flush()
-        options = Options(
-            references=one.names,
-            arguments=one.arguments,
-            labels=one.labels,
-            target=one.target,
-            platform=one.platform,
-            pull=one.pull,
-            no_cache=one.no_cache,
-            secrets=one.secrets,
-            network=one.network,
-            contexts=one.contexts,
-        )
+        options = options_of(one)
         directory = Path(one.context)
         text = one.inline.encode() if one.inline else None
         await build(session, directory, directory / (one.dockerfile or "Dockerfile"), options, text=text, quiet=quiet)
+
+
+def options_of(one: Build) -> Options:
+    """What the builder is told of a stack's build."""
+    return Options(
+        references=one.names,
+        arguments=one.arguments,
+        labels=one.labels,
+        target=one.target,
+        platform=one.platform,
+        pull=one.pull,
+        no_cache=one.no_cache,
+        secrets=one.secrets,
+        network=one.network,
+        contexts=one.contexts,
+    )
+
+
+def is_address(context: str) -> bool:
+    """Whether a named build context is not a folder of this machine."""
+    return bool(_ADDRESS.match(context))
 
 
 async def build(
@@ -73,7 +83,7 @@ async def build(
     else:
         options.dockerfile_text = text
 
-    local = {name: Path(value) for name, value in options.contexts.items() if not _ADDRESS.match(value)}
+    local = {name: Path(value) for name, value in options.contexts.items() if not is_address(value)}
     for name, path in local.items():
         if not path.is_dir():
             raise CommandFailed(f"cannot read the build context {name}: {path} is not a directory")

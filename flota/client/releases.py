@@ -14,6 +14,11 @@ def release_facts(service: Service) -> Iterator[tuple[str, str]]:
         reason = f": {service.scale.reason}" if service.scale.reason else ""
         bounds = f"{within_bounds(spec, 0)} to {spec.autoscale.max_replicas}"
         yield "autoscaling", f"{replicas_of(service)} replicas of {bounds}{reason}"
+    if spec.HasField("follow_image"):
+        yield (
+            "follows",
+            ": ".join(filter(None, [spec.task.container.image.partition("@")[0], service.followed_image.error])),
+        )
     if gate.percent:
         yield "canary", f"{gate.percent} % of the requests; {comparison(gate)}"
     if gate.verdict:

@@ -23,7 +23,19 @@ from flota.base.unused_memory import give_back_memory
 from flota.client.errors import ClientError
 from flota.client.human import capital
 from flota.client.session import failure_of
-from flota.dashboard import newest, nodes, notifications, overview, resources, services, shell, stacks, tailing, volumes
+from flota.dashboard import (
+    git_hooks,
+    newest,
+    nodes,
+    notifications,
+    overview,
+    resources,
+    services,
+    shell,
+    stacks,
+    tailing,
+    volumes,
+)
 from flota.dashboard.access import Visitors, is_right
 from flota.dashboard.actions import JOBS, Jobs, done
 from flota.dashboard.cluster import Watched
@@ -95,7 +107,19 @@ def make_app(
     app.router.add_get("/assets/{mark}/{name}", _asset)
     app.router.add_get("/enter/{word}", _enter)
     app.router.add_post("/leave", _leave)
-    for part in (overview, services, newest, stacks, nodes, notifications, resources, volumes, tailing, shell):
+    for part in (
+        overview,
+        services,
+        newest,
+        git_hooks,
+        stacks,
+        nodes,
+        notifications,
+        resources,
+        volumes,
+        tailing,
+        shell,
+    ):
         app.router.add_routes(part.routes)
     return app
 
@@ -151,7 +175,7 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         names = ", ".join(sorted(hosts))
         raise web.HTTPMisdirectedRequest(text=f"This server answers to these names only: {names}\n")
     kind = request.match_info.route.name
-    if kind == "hook" or request.match_info.handler in (_asset, _enter):
+    if kind in ("hook", "git-hook") or request.match_info.handler in (_asset, _enter):
         return await handler(request)
     people = request.app[PEOPLE]
     if people is not None:

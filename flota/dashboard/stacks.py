@@ -16,6 +16,7 @@ from aiohttp import web
 from flota.client.errors import ClientError
 from flota.client.human import natural, seconds_of
 from flota.client.stacks import actions
+from flota.client.stacks.followed import followed, shown
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
@@ -72,13 +73,15 @@ async def stack(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         job = app[JOBS].of(f"stack {name}")
         services = [each for each in app[PICTURES].services(app[CLUSTER].tables) if each.stack == name]
-        if not services and job is None:
+        from_git = (await followed(session_of(request))).get(name)
+        if not services and job is None and from_git is None:
             raise web.HTTPNotFound(text=f"No stack is called {name}.")
         revisions = await history(session_of(request), name)
         return {
             "name": name,
             "services": services,
             "job": job,
+            "git": from_git and {"spec": from_git.spec, **shown(from_git)},
             "revisions": [
                 {
                     "number": each.revision.revision,

@@ -79,6 +79,7 @@ FLAG_WORDS = {
 }
 # Messages that are set when the client sends them, even empty; others only when they have a value.
 KEPT_EMPTY = frozenset({
+    "ServiceSpec.follow_image",
     "ServiceSpec.update", "ServiceSpec.rollback", "ServiceSpec.endpoint", "TaskSpec.container", "TaskSpec.restart",
     "ContainerSpec.healthcheck", "SecretReference.file", "ConfigReference.file", "PlacementPreference.spread",
 })  # fmt: skip
@@ -88,7 +89,7 @@ OURS = frozenset({
     "ServiceSpec.schedule", "ServiceSpec.muted",
     "ServiceSpec.stopped", "ServiceSpec.lost_after",
     *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
-    "ServiceSpec.release", "ServiceSpec.canary", "ServiceSpec.autoscale",
+    "ServiceSpec.release", "ServiceSpec.canary", "ServiceSpec.autoscale", "ServiceSpec.follow_image",
     "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
     "Mount.volume_copies", "Mount.volume_copy_every", "Mount.volume_copy_pause", "Mount.volume_lease",
     "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",

@@ -47,7 +47,10 @@ OPERATING = _names(
 ORDINARY = _names(
     {
         "ReleaseConfig": "command timeout",
-        "ServiceSpec": "annotations task schedule muted release endpoint depends_on backups balance lost_after",
+        "FollowImage": "every",
+        "ServiceSpec": """
+            annotations task schedule muted release endpoint depends_on backups balance lost_after follow_image
+        """,
         "LostAfter": "duration never",
         "Schedule": "cron time_zone overlap time_limit catch_up",
         "BackupPlan": """
@@ -173,6 +176,9 @@ def _values(message: Message, prefix: str) -> Iterator[tuple[str, object]]:
             continue
         if not has_classified_parts(field):
             yield prefix + field.name, value
+        elif field.name == "follow_image":
+            # It has a meaning although it is empty.
+            yield prefix + field.name, True
         elif isinstance(value, Message):
             yield from _values(value, f"{prefix}{field.name}.")
         else:

@@ -12,10 +12,12 @@ from typing import TypeVar
 from flota.manager.control import volume_events
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import BackupObject, StackObject, StoreObject
+from flota.specs.following import state_of
 from flota.specs.replicas import replicas_of
 from flota.specs.schedules import run_name, state_word
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -26,6 +28,7 @@ T = TypeVar("T")
 KINDS = (
     "service",
     "task",
+    "followed_stack",
     "node",
     "network",
     "secret",
@@ -59,6 +62,8 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
     action = _ACTIONS[event.kind]
     attributes: dict[str, str] | None
     match event.object:
+        case FollowedStack() as followed:
+            attributes = _followed(followed, old)
         case Task() as task:
             action, attributes = _task(task, old, store)
         case Service() as service:
@@ -139,6 +144,14 @@ def _task(task: Task, old: StoreObject | None, store: Store) -> tuple[str, dict[
         "exitCode": str(exit_code) if exit_code else "",
         "stack": task.service_annotations.labels.get(_STACK, ""),
     }
+
+
+def _followed(stack: FollowedStack, old: StoreObject | None) -> dict[str, str] | None:
+    state, trouble = state_of(stack.status)
+    commit = stack.status.run.commit or stack.status.failed_commit or stack.status.commit
+    if isinstance(old, FollowedStack) and state_of(old.status)[0] == state and old.spec == stack.spec:
+        return None
+    return {"name": stack.name, "stack": stack.name, "state": state, "commit": commit, "error": trouble}
 
 
 def _service(service: Service, old: StoreObject | None) -> dict[str, str] | None:

@@ -37,11 +37,14 @@ def shown_task(task: Task) -> Task:
 
 
 def shown_service(service: Service) -> Service:
-    """Without registry credentials."""
-    if not any(spec.task.container.registry_auth for spec in _specs_of(service)):
+    """Without registry credentials, and the number of a user's certificate."""
+    serial = service.followed_image.owner.serial
+    if not serial and not any(spec.task.container.registry_auth for spec in _specs_of(service)):
         return service
     copy = Service()
     copy.CopyFrom(service)
+    if serial:
+        copy.followed_image.owner.serial = ""
     for spec in _specs_of(copy):
         if spec.task.container.registry_auth:
             spec.task.container.registry_auth = ""

@@ -35,14 +35,15 @@ class Stacks(ControlBase):
     """Plan, apply, roll back and remove stacks, and follow their runs."""
 
     @cached_property
-    def _followers(self) -> lock.Followers:
+    def followers(self) -> lock.Followers:
+        """Which runs a client is waiting for."""
         return lock.Followers(self._store, self._clock)
 
     async def GetStack(self, request: api.GetStackRequest, context: Any) -> api.GetStackResponse:
         """The lock and the history of a stack; both are empty for an unknown name."""
         store, name = await self._fresh(), request.name
         return api.GetStackResponse(
-            locked_by=lock.locked_by(store, name, self._followers, self._clock.now()),
+            locked_by=lock.locked_by(store, name, self.followers, self._clock.now()),
             running=any(not run.finished for run in store.stack_runs.by("stack", name)),
             revisions=history.revisions(store, name) if request.with_revisions else (),
         )
@@ -89,12 +90,12 @@ class Stacks(ControlBase):
     def _submission(self, call: str, request: _Request) -> Iterator[Submission]:
         run_id = self._id_for(request)
         with self._operations.begin(current_caller()) as op:
-            yield Submission(self._store, op, self._followers, call, request.name, run_id, request.options)
+            yield Submission(self._store, op, self.followers, call, request.name, run_id, request.options)
 
     async def WatchStackRun(self, request: api.WatchStackRunRequest, context: Any) -> AsyncIterator[api.StackRun]:
         """Raises NotFound, Unavailable (leadership is lost)."""
         await self._store.catch_up()
-        with self._store.watch("stack_run") as changes, self._followers.following(request.run_id):
+        with self._store.watch("stack_run") as changes, self.followers.following(request.run_id):
             stream, sent = _RunStream(changes), None
             self._streams.add(stream)
             try:

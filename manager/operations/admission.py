@@ -28,6 +28,8 @@ def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
         tx.check_level("a schedule", 4)
     if spec.release.command or spec.canary.steps or spec.autoscale.max_replicas:
         tx.check_level("a release command, a canary or autoscaling", 4)
+    if spec.HasField("follow_image"):
+        tx.check_level("--follow-image", 4)
     if spec.HasField("lost_after"):
         tx.check_level("--lost-after", 4)
     if any(mount.volume_on_loss for mount in spec.task.container.mounts):

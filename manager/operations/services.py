@@ -3,6 +3,7 @@
 from collections.abc import Hashable
 
 from flota.manager.access.fields import first_difference
+from flota.manager.access.owners import owner_of
 from flota.manager.access.permissions import adopt, check_stack, stack_of
 from flota.manager.access.route_rights import limit_names
 from flota.manager.access.service_rights import check_service_change, may_change_service
@@ -68,6 +69,7 @@ def create_service(tx: Transaction, op: Operation, spec: ServiceSpec, id: str = 
     if is_job(service):
         _begin_run(service, op.now())
     gate_status.close(service)
+    _note_follower(tx, op, service, None)
     tx.create(service)
     record(tx, service, "created", op.now())
     return service
@@ -117,6 +119,7 @@ def update_service(
         changed = _with_update_status(changed, stored, op.now())
     if changed.spec != stored.spec:
         _begin_update(tx, op, changed, stored)
+        _note_follower(tx, op, changed, stored)
         if goes_back:
             update_status.leave_gate(changed)
         elif gate_status.is_new_version(stored.spec, changed.spec):
@@ -132,6 +135,16 @@ def _storable(tx: Transaction, as_given: bytes) -> bytes:
     if len(as_given) > _LARGEST_AS_GIVEN:
         raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
     return as_given if tx.level >= 4 else b""
+
+
+def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
+    """Whoever has a service follow a tag lends the updates their rights."""
+    if not service.spec.HasField("follow_image"):
+        return
+    tag = service.spec.task.container.image.partition("@")[0]
+    was_followed = stored is not None and stored.spec.HasField("follow_image")
+    if stored is None or not was_followed or stored.spec.task.container.image.partition("@")[0] != tag:
+        service.followed_image.owner.CopyFrom(owner_of(op.caller_in(tx)))
 
 
 def _with_update_status(changed: Service, stored: Service, now: float) -> Service:
@@ -254,6 +267,7 @@ def roll_back_service(
         record(tx, changed, "updated", op.now())
     runs.follow_spec(tx, op, changed, stored)
     _begin_rollback(op, changed, stored, revision)
+    _note_follower(tx, op, changed, stored)
     tx.update(changed)
     return changed
 

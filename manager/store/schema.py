@@ -14,6 +14,7 @@ from flota.specs.volume_copies import is_copied, is_leased
 from flota.specs.volume_writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.specs_pb2 import TaskSpec
@@ -22,7 +23,7 @@ from flota.v1.store_pb2 import Object
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving, is_unfinished
 
-StackObject = Stack | StoredRevision | StackRun | StackBatch
+StackObject = Stack | StoredRevision | StackRun | StackBatch | FollowedStack
 BackupObject = BackupTarget | BackupStatus
 StoreObject = (
     Notifier
@@ -214,6 +215,7 @@ KINDS: dict[str, Kind] = {
         Kind("stack_revision", StoredRevision, None, {"stack": lambda revision: (revision.stack,)}, since=4),
         Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, since=4),
         Kind("stack_batch", StackBatch, since=4),
+        Kind("followed_stack", FollowedStack, lambda stack: stack.name, since=4),
         Kind(
             "volume_home",
             VolumeHome,

@@ -28,6 +28,7 @@ from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -108,6 +109,7 @@ class Store:
         self.stacks: Table[Stack] = self._tables["stack"]
         self.stack_revisions: Table[StoredRevision] = self._tables["stack_revision"]
         self.stack_runs: Table[StackRun] = self._tables["stack_run"]
+        self.followed_stacks: Table[FollowedStack] = self._tables["followed_stack"]
         self.stack_batches: Table[StackBatch] = self._tables["stack_batch"]
         self.volume_homes: Table[VolumeHome] = self._tables["volume_home"]
         self.backup_targets: Table[BackupTarget] = self._tables["backup_target"]

@@ -13,6 +13,7 @@ from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
@@ -84,6 +85,7 @@ class Transaction:
         self.stacks: View[Stack] = self._views["stack"]
         self.stack_revisions: View[StoredRevision] = self._views["stack_revision"]
         self.stack_runs: View[StackRun] = self._views["stack_run"]
+        self.followed_stacks: View[FollowedStack] = self._views["followed_stack"]
         self.stack_batches: View[StackBatch] = self._views["stack_batch"]
         self.volume_homes: View[VolumeHome] = self._views["volume_home"]
         self.backup_targets: View[BackupTarget] = self._views["backup_target"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -13,6 +13,20 @@ from flota.stacks.errors import ComposeError
 MAX_BYTES = 16 << 20
 # Why files may not be read; empty = they may.
 _refused: ContextVar[str] = ContextVar("no files", default="")
+# For files of somebody else: which file a path may lead to, and what its content stands for. Both raise ValueError.
+_guards: ContextVar[tuple[Callable[[str], str], Callable[[str, bytes], bytes]]] = ContextVar(
+    "guards", default=(str, lambda path, data: data)
+)
+
+
+@contextmanager
+def reading_through(located: Callable[[str], str], opened: Callable[[str, bytes], bytes]) -> Iterator[None]:
+    """In this block a path is read at `located(path)`, and its content is `opened(path, data)`."""
+    token = _guards.set((located, opened))
+    try:
+        yield
+    finally:
+        _guards.reset(token)
 
 
 @contextmanager
@@ -30,8 +44,10 @@ def read_bytes(path: str, asked_at: Spot | None = None) -> bytes:
     try:
         if _refused.get():
             raise ValueError(_refused.get())
-        with open(path, "rb") as file:
+        located, opened = _guards.get()
+        with open(located(path), "rb") as file:
             data = file.read(MAX_BYTES + 1)
+        data = opened(path, data) if len(data) <= MAX_BYTES else data
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         if asked_at is not None:

@@ -61,6 +61,7 @@ SERVICE: Table = {
     "schedule.cron": ("x-flota.schedule", ""),
     **{f"schedule.{key}": (f"x-flota.{key}", "") for key in ("time_zone", "time_limit", "catch_up")},
     **{each.field: (f"x-flota.{each.name}", "") for each in release_settings.SETTINGS},
+    "follow_image": ("x-flota", ""),
     "lost_after": ("x-flota.lost_after", ""),
     "sleep_after": ("x-flota.sleep_after", ""),
     "task.container": ("", ""),

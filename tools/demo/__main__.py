@@ -77,7 +77,40 @@ def wait_until_replicas(node: str, service: str, wanted: str, limit: float = 30)
     raise StepFailed(f"{service} did not reach {wanted} within {limit:.0f} s: {shown.strip()}")
 
 
-def tour() -> None:
+def git(repository: Path, *argv: str, quiet: bool = True) -> str:
+    author = ("-c", "user.name=demo", "-c", "user.email=demo@example.com")
+    return run("git", *(author if quiet else ()), "-C", str(repository), *argv, quiet=quiet)
+
+
+def push(repository: Path, name: str, text: str) -> str:
+    """Commit a file and push it to the bare repository beside this one; returns the commit."""
+    (repository / name).write_text(text)
+    git(repository, "init", "--quiet", "--bare", "../shop.git")
+    git(repository, "add", name)
+    git(repository, "commit", "--quiet", "--message", f"Add {name}")
+    git(repository, "push", "--quiet", "../shop.git", "main", quiet=False)
+    return git(repository, "rev-parse", "HEAD").strip()
+
+
+def serve(repository: Path) -> str:
+    """Start a git server on a machine of the lab, with which it ends; returns the repository's address."""
+    address = on("m1", "node", "inspect", "--format", "{{.Status.Addr}}", "m1", quiet=True).strip()
+    server = ("git", "daemon", "--detach", "--export-all", f"--listen={address}", f"--base-path={repository.parent}")
+    flota("lab", "exec", "--name", LAB, "m1", "--", *server, quiet=True)
+    return f"git://{address}/shop.git"
+
+
+def wait_until_synced(commit: str, limit: float = 180) -> None:
+    start = time.monotonic()
+    while time.monotonic() - start < limit:
+        shown = on("m1", "stack", "ls", "--format", "{{.State}} {{.Commit}} {{.Note}}", quiet=True)
+        if shown.split() == ["synced", commit[:10]]:
+            return
+        time.sleep(0.5)
+    raise StepFailed(f"the stack did not reach commit {commit[:10]} within {limit:.0f} s: {shown.strip()}")
+
+
+def tour(repository: Path) -> None:
     title("A swarm of three managers and two workers, each a namespace with a daemon of its own")
     print(f"{DIM}· building the example's image from Debian packages (cached for the next time){RESET}", flush=True)
     with image("1.0", "1.1") as files:
@@ -85,8 +118,10 @@ def tour() -> None:
         flota("lab", "up", "--name", LAB, "--managers", "3", "--workers", "2", *load)
     on("m1", "node", "ls")
 
-    title("An application of six services")
-    on("m1", "stack", "deploy", "-c", str(EXAMPLE / "compose.yml"), "shop")
+    title("An application of six services, from a git repository that the swarm follows")
+    git(repository, "init", "--quiet", "--initial-branch=main")
+    push(repository, "compose.yml", (EXAMPLE / "compose.yml").read_text())
+    on("m1", "stack", "follow", "shop", "--git", serve(repository), "--every", "1s")
     on("m2", "stack", "services", "shop")
 
     title("A visitor, somewhere in the swarm, finds the services by their names")
@@ -96,9 +131,11 @@ def tour() -> None:
     on("m1", "service", "create", "--quiet", *visitor)
     on("m1", "service", "logs", "--raw", "visitor")
 
-    title("Scale it, update it in a rolling way")
+    title("Update it in a rolling way, by git push; scale it by hand")
+    commit = push(repository, ".env", "APP_VERSION=1.1\n")
+    wait_until_synced(commit)
+    on("m1", "stack", "ls")
     on("m1", "service", "scale", "shop_calculator=6")
-    on("m1", "service", "update", "--image", "microservices:1.1", "shop_calculator")
     on("m1", "service", "ps", "--filter", "desired-state=running", "shop_calculator")
 
     title("A worker loses power; its tasks come back elsewhere")
@@ -128,7 +165,9 @@ def main() -> int:
     failed = True
     try:
         flota("lab", "down", "--name", LAB, quiet=True)  # left by an earlier demo
-        tour()
+        with tempfile.TemporaryDirectory(prefix="flota-demo-") as folder:
+            Path(folder, "shop").mkdir()
+            tour(Path(folder, "shop"))
         failed = False
     except StepFailed as failure:
         print(f"\ndemo: {failure}", file=sys.stderr)

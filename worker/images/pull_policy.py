@@ -42,6 +42,10 @@ async def no_credentials() -> str:
     return ""
 
 
+# Tags whose last resolution is remembered.
+_MOST_RESOLVED = 1000
+
+
 class Space(Protocol):
     """The disk of the images; see ImageStore."""
 
@@ -72,6 +76,8 @@ class PullPolicy:
         self._platform = platform
         self._space = space
         self._refreshes: WeakValueDictionary[tuple[str, str], _Refresh] = WeakValueDictionary()
+        # What tags led to when they were last resolved, the oldest first.
+        self._resolved: dict[ImageReference, ResolveImageResponse] = {}
         # Registries that could not be reached: until when they are not asked, and why. By host and limit: a name that
         # was given by hand fails where a mirror has the others.
         self._unreachable: dict[tuple[str, float], tuple[float, str]] = {}
@@ -134,7 +140,15 @@ class PullPolicy:
                         digest=there.id, media_type=CONFIG, platforms=[there.platform], warning=_doubt(name, error)
                     )
         with as_api_errors():
-            return await resolve(self._registries, name, auth)
+            # A HEAD request counts against no rate limit, and a followed tag is asked for again and again.
+            known = self._resolved.pop(name, None)
+            if known is None or known.digest != await current_digest(self._registries, name, auth):
+                known = await resolve(self._registries, name, auth)
+            if not name.digest:
+                self._resolved[name] = known
+            if len(self._resolved) > _MOST_RESOLVED:
+                del self._resolved[next(iter(self._resolved))]
+            return known
 
     def may_take_tag(self, name: ImageReference, image: StoredImage) -> bool:
         """Whether a copy from another node may get this tag: it runs here, and only an earlier copy has the tag."""

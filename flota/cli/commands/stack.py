@@ -8,6 +8,9 @@ from flota.cli.groups import Group, Lazy
 
 _LAZY = {
     "deploy": Lazy("flota.cli.commands.stack_deploy", "deploy", "Deploy a stack, or bring it up to date"),
+    "follow": Lazy("flota.cli.commands.stack_follow", "follow", "Deploy each new commit of a git branch"),
+    "sync": Lazy("flota.cli.commands.stack_follow", "sync", "Deploy the newest commit of a followed branch now"),
+    "unfollow": Lazy("flota.cli.commands.stack_follow", "unfollow", "Deploy no more commits"),
     "ls": Lazy("flota.cli.commands.stack_ls", "ls", "List stacks"),
     "services": Lazy("flota.cli.commands.stack_ls", "services", "List the services of a stack"),
     "ps": Lazy("flota.cli.commands.stack_ps", "ps", "List the tasks of a stack"),

@@ -20,17 +20,22 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 @format_option
 @talks
 async def ls(session: Session, form: str | None) -> None:
-    """List the stacks that have services."""
+    """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows
     from flota.client.human import natural
+    from flota.client.stacks.followed import followed, shown
     from flota.client.stacks.inventory import of_stack
     from flota.stacks.translation.names import NAMESPACE
     from flota.v1.control_pb2 import ListServicesRequest
 
     answer = await session.control.ListServices(ListServicesRequest(filters=of_stack("")))
     counts = Counter(service.spec.annotations.labels[NAMESPACE] for service in answer.services)
-    rows = [{"Name": name, "Services": str(counts[name])} for name in sorted(counts, key=natural)]
-    print_rows((Column("Name", "NAME"), Column("Services", "SERVICES")), rows, form)
+    columns, from_git = [Column("Name", "NAME"), Column("Services", "SERVICES")], await followed(session)
+    rows = [{"Name": name, "Services": str(counts[name])} for name in sorted({*counts, *from_git}, key=natural)]
+    if from_git:
+        columns += [Column(key, key.upper()) for key in ("Commit", "State", "Looked", "Note")]
+        rows = [row | shown(from_git.get(row["Name"])) for row in rows]
+    print_rows(columns, rows, form)
 
 
 @click.command(

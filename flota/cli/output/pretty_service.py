@@ -61,6 +61,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
         lines.field("Asleep", since(service.asleep_since))
     for setting, text in texts_of(spec):
         lines.field(setting.name.replace("_", " ").title().replace("Cpu", "CPU"), text)
+    if spec.HasField("follow_image"):
+        lines.field("Follows Image", "true")
     lines.some("Waits For", service.waits_for)
     for plan in spec.backups:
         lines.field("Backup", plan_text(plan))

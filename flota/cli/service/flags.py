@@ -60,6 +60,12 @@ def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[st
     set_values(spec, {each.name: read_flag(each.name, syntax_of(each).parse, flags[each.name]) for each in given})
     change_lists(spec, flags, network_ids)
     _change_health(spec, flags)
+    if flags.get("follow_image") is False:
+        spec.ClearField("follow_image")
+    elif (every := flags.get("follow_image_every")) is not None:
+        spec.follow_image.every.CopyFrom(duration_message(read_flag("follow_image_every", parse_duration, every)))
+    elif flags.get("follow_image"):
+        spec.follow_image.SetInParent()
 
 
 def _set_mode(spec: ServiceSpec, flags: Mapping[str, Any]) -> None:

@@ -53,6 +53,7 @@ _SERVICE_VALUES = (
         "How long a node is silent before its tasks get stand-ins (default: the swarm's setting)."),
     Setting("task.placement.strategy", "--strategy", "spread|binpack",
         "Prefer the emptiest or the fullest nodes (default: the swarm's setting)."),
+    Setting("", "--follow-image-every", "DURATION", "Time between looks at the tag; it implies --follow-image (5m)."),
     Setting("", "--port", "INTEGER", "Container port of routes that do not name one (80)."),
     Setting("sleep_after", "--sleep-after", "DURATION",
         "Stop the tasks after so long without a request; the next one starts them (never)."),
@@ -91,6 +92,7 @@ _NAME = Setting("annotations.name", "--name", "NAME", "Name of the service (defa
 _IMAGE = Setting("task.container.image", "--image", "IMAGE", "The image to run.")
 OWN_VALUES = (_NAME, _IMAGE, settings.ARGS)
 _ACCESS_LOG = Setting("", "--access-log", "", "Log requests through routes, for `service logs --access`.")
+_FOLLOW_IMAGE = Setting("", "--follow-image", "", "Update the service when its image's tag gets a new digest.")
 _MAINTENANCE = Setting("", "--maintenance", "", "Answer requests through routes with status 503.")
 
 # Create has --x, update --x-add and --x-rm.
@@ -193,7 +195,7 @@ def create_options(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option(
             "--env-file", multiple=True, type=click.File("rb"), help="Read environment variables from a file."
         ),
-        *(_switch(each, both=False) for each in (*settings.SWITCHES, _ACCESS_LOG)),
+        *(_switch(each, both=False) for each in (*settings.SWITCHES, _FOLLOW_IMAGE, _ACCESS_LOG)),
     ]
     lists: list[Decorator] = [
         click.option(
@@ -215,7 +217,7 @@ def update_options(function: Callable[..., Any]) -> Callable[..., Any]:
         _value(settings.ARGS),
         click.option("--force", is_flag=True, help="Replace all tasks even if nothing changed."),
         click.option("--rollback", is_flag=True, help="Go back to the previous spec."),
-        *(_switch(each, both=True) for each in (*settings.SWITCHES, _ACCESS_LOG, _MAINTENANCE)),
+        *(_switch(each, both=True) for each in (*settings.SWITCHES, _FOLLOW_IMAGE, _ACCESS_LOG, _MAINTENANCE)),
     ]
     lists: list[Decorator] = []
     for each in LISTS:

@@ -14,6 +14,7 @@ from flota.client.image_pins import pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks import direct
 from flota.client.stacks.deploy_lock import who
+from flota.client.stacks.followed import followed
 from flota.client.stacks.following import Follower, submit
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
 from flota.client.stacks.reporting import Options, Reporter
@@ -113,7 +114,7 @@ async def remove(
         await direct.remove(session, name, detach, reporter)
         return reporter.not_removed
     known = await session.control.GetStack(api.GetStackRequest(name=name, with_revisions=not there))
-    if not (there or known.revisions or known.running):
+    if not (there or known.revisions or known.running or name in await followed(session)):
         return None
 
     async def call() -> str:

@@ -17,7 +17,7 @@ _VIEWER = """
 Control/GetNode Control/ListNodes Control/GetTask Control/ListTasks Control/GetService Control/ListServices
 Control/ListServiceStatuses Control/ExplainService Control/GetServiceHistory Control/GetNetwork Control/ListNetworks
 Control/GetSecret Control/ListSecrets Control/GetConfig Control/ListConfigs Control/GetCluster
-Control/GetStack Control/PlanStack Control/WatchStackRun
+Control/GetStack Control/PlanStack Control/WatchStackRun Control/ListFollowedStacks Control/StackWebhook
 Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 VolumeCopies/ListHomes
 Backups/ListBackupTargets Backups/ListBackupStatuses
@@ -31,7 +31,7 @@ Control/RunService
 Control/PauseUpdate Control/ResumeUpdate Control/PromoteUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig
-Control/ApplyStack Control/RollbackStack Control/RemoveStack
+Control/ApplyStack Control/RollbackStack Control/RemoveStack Control/FollowStack Control/UnfollowStack Control/SyncStack
 Tasks/SignalTask NetworkChecks/CheckNetworks
 NodeVolumes/ListVolumes NodeVolumes/CreateVolume NodeVolumes/RemoveVolume NodeVolumes/PruneVolumes
 Backups/BackUp Backups/ListBackups

@@ -12,6 +12,7 @@ from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.volume_writers import is_only_writer, lasting_volumes, written_alone
 from flota.specs.words import check_word
 from flota.v1.front_door import BY_SERVER_NAME
+from flota.v1.image_references import ImageReference
 from flota.v1.network_options import keeps_address
 from flota.v1.releases_pb2 import CanaryConfig
 from flota.v1.specs_pb2 import ServiceSpec
@@ -139,3 +140,21 @@ def _against_cpu_target(spec: ServiceSpec) -> str:
     if not cpu_base(spec):
         return "a share needs a base: --reserve-cpu or --limit-cpu"
     return "the tasks' CPU limit keeps them below it" if limit and cpu_base(spec) * target / 100 >= limit else ""
+
+
+def check_follow_image(spec: ServiceSpec) -> None:
+    """Raises SpecError."""
+    if not spec.HasField("follow_image"):
+        return
+    follow, image = spec.follow_image, spec.task.container.image
+    check_duration("follow_image", "time between looks at the image", follow.every)
+    if follow.HasField("every") and (every := nanoseconds_of(follow.every)) < NANO:
+        raise SpecError.of(
+            "follow_image", "time between looks at the image", format_duration(every), "at least 1s is needed"
+        )
+    if image.startswith("sha256:") or ("@" in image and not ImageReference.parse(image).tag):
+        raise SpecError.of("follow_image", "image to follow", image, "it names no tag")
+    if mode_of(spec) not in ("replicated", "global") and not spec.HasField("schedule"):
+        raise SpecError.of(
+            "follow_image", "image to follow", image, "a job without a schedule would run for each new one"
+        )

@@ -21,7 +21,7 @@ from flota.specs.rules.names import (
     check_service_name,
     check_unique,
 )
-from flota.specs.rules.releases import check_autoscale, check_canary, check_release
+from flota.specs.rules.releases import check_autoscale, check_canary, check_follow_image, check_release
 from flota.specs.rules.routes import check_routes
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
@@ -62,6 +62,7 @@ def check_service(spec: ServiceSpec) -> None:
     check_release(spec)
     check_autoscale(spec)
     check_canary(spec)
+    check_follow_image(spec)
     _check_dependencies(spec)
     check_backups(spec)
     _check_rebalance(spec)

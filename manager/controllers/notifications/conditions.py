@@ -21,6 +21,7 @@ from flota.manager.store.schema import ANY_COPIED
 from flota.rpc.auth.site_certificates import Summary, warning_time
 from flota.specs import backup_status
 from flota.specs.convergence import reason
+from flota.specs.following import short
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
 from flota.v1.objects_pb2 import Node, Service
@@ -30,6 +31,8 @@ from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState, Update
 T = TypeVar("T")
 # Seconds that a node is DOWN, and a service short of replicas, before anybody is told: most of both pass by themselves.
 NODE_AFTER, REPLICAS_AFTER = 10.0, 60.0
+# Seconds for which a repository or a registry must fail before anybody is told.
+FOLLOWING_AFTER = 900.0
 # Seconds after which a run that makes others be skipped counts as hanging.
 HANGS_AFTER = 3600.0
 _USER_CERTIFICATE_WARNING = 14 * 86400
@@ -114,6 +117,19 @@ async def failed_deploys(store: Store, now: float) -> AsyncIterator[Condition]:
             yield Condition(service.id, f"the update of service {name} {what}: {status.failure}", episode=episode)
         elif is_under_way(service):
             yield Condition(service.id, unknown=True)
+        if service.spec.HasField("follow_image") and service.followed_image.error:
+            text = f"service {name} cannot follow its image: {service.followed_image.error}"
+            yield Condition(f"{service.id} image", text, FOLLOWING_AFTER)
+    async for stack in each(store.followed_stacks):
+        followed = stack.status
+        if followed.failed_commit:
+            text = f"commit {short(followed.failed_commit)} of stack {stack.name} failed: {followed.failure}"
+            yield Condition(stack.id, text, episode=followed.failed_commit)
+        elif followed.run.id or followed.outdated:
+            yield Condition(stack.id, unknown=True)
+        if followed.error:
+            text = f"stack {stack.name} cannot follow its repository: {followed.error}"
+            yield Condition(f"{stack.id} look", text, FOLLOWING_AFTER)
 
 
 async def failed_runs(store: Store, now: float) -> AsyncIterator[Condition]:

@@ -43,6 +43,8 @@ class Submission:
     name: str
     run_id: str
     options: RunOptions
+    # The FollowedStack that asks, if one does.
+    followed_id: str = ""
 
     async def deploy(
         self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
@@ -135,6 +137,12 @@ class Submission:
         self.op.record(self.call, self.name)
         self._check_turn(tx)
         self._check_unchanged(tx, state)
+        followed = tx.followed_stacks.by_name(self.name)
+        if self.followed_id and (followed is None or followed.id != self.followed_id):
+            raise FailedPrecondition(f"stack {self.name} follows no repository any longer")
+        if followed is not None:
+            # The next commit would bring a removed stack back.
+            (tx.remove if self.call == "RemoveStack" else tx.require)(followed)
         for id in run.batch_ids:
             if (batch := tx.stack_batches.get(id)) is None:
                 raise OutOfSequence(f"the plan of stack {self.name} has expired")

@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from flota.v1 import control_pb2 as flota_dot_v1_dot_control__pb2
+from flota.v1 import following_pb2 as flota_dot_v1_dot_following__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import notifications_pb2 as flota_dot_v1_dot_notifications__pb2
 from flota.v1 import stack_pb2 as flota_dot_v1_dot_stack__pb2
@@ -247,6 +248,31 @@ class ControlStub:
                 '/flota.v1.Control/WatchStackRun',
                 request_serializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_stack__pb2.StackRun.FromString,
+                _registered_method=True)
+        self.FollowStack = channel.unary_unary(
+                '/flota.v1.Control/FollowStack',
+                request_serializer=flota_dot_v1_dot_following__pb2.FollowStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.FollowStackResponse.FromString,
+                _registered_method=True)
+        self.UnfollowStack = channel.unary_unary(
+                '/flota.v1.Control/UnfollowStack',
+                request_serializer=flota_dot_v1_dot_following__pb2.UnfollowStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.UnfollowStackResponse.FromString,
+                _registered_method=True)
+        self.SyncStack = channel.unary_unary(
+                '/flota.v1.Control/SyncStack',
+                request_serializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.SyncStackResponse.FromString,
+                _registered_method=True)
+        self.ListFollowedStacks = channel.unary_unary(
+                '/flota.v1.Control/ListFollowedStacks',
+                request_serializer=flota_dot_v1_dot_following__pb2.ListFollowedStacksRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.ListFollowedStacksResponse.FromString,
+                _registered_method=True)
+        self.StackWebhook = channel.unary_unary(
+                '/flota.v1.Control/StackWebhook',
+                request_serializer=flota_dot_v1_dot_following__pb2.StackWebhookRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_following__pb2.StackWebhookResponse.FromString,
                 _registered_method=True)
         self.CreateNotifier = channel.unary_unary(
                 '/flota.v1.Control/CreateNotifier',
@@ -565,6 +591,36 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FollowStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UnfollowStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SyncStack(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListFollowedStacks(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StackWebhook(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateNotifier(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -845,6 +901,31 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.WatchStackRun,
                     request_deserializer=flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.FromString,
                     response_serializer=flota_dot_v1_dot_stack__pb2.StackRun.SerializeToString,
+            ),
+            'FollowStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.FollowStack,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.FollowStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.FollowStackResponse.SerializeToString,
+            ),
+            'UnfollowStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.UnfollowStack,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.UnfollowStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.UnfollowStackResponse.SerializeToString,
+            ),
+            'SyncStack': grpc.unary_unary_rpc_method_handler(
+                    servicer.SyncStack,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.SyncStackRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.SyncStackResponse.SerializeToString,
+            ),
+            'ListFollowedStacks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListFollowedStacks,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.ListFollowedStacksRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.ListFollowedStacksResponse.SerializeToString,
+            ),
+            'StackWebhook': grpc.unary_unary_rpc_method_handler(
+                    servicer.StackWebhook,
+                    request_deserializer=flota_dot_v1_dot_following__pb2.StackWebhookRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_following__pb2.StackWebhookResponse.SerializeToString,
             ),
             'CreateNotifier': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateNotifier,
@@ -2036,6 +2117,141 @@ class Control:
             '/flota.v1.Control/WatchStackRun',
             flota_dot_v1_dot_stack__pb2.WatchStackRunRequest.SerializeToString,
             flota_dot_v1_dot_stack__pb2.StackRun.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FollowStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/FollowStack',
+            flota_dot_v1_dot_following__pb2.FollowStackRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.FollowStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UnfollowStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/UnfollowStack',
+            flota_dot_v1_dot_following__pb2.UnfollowStackRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.UnfollowStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SyncStack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/SyncStack',
+            flota_dot_v1_dot_following__pb2.SyncStackRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.SyncStackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListFollowedStacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ListFollowedStacks',
+            flota_dot_v1_dot_following__pb2.ListFollowedStacksRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.ListFollowedStacksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StackWebhook(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/StackWebhook',
+            flota_dot_v1_dot_following__pb2.StackWebhookRequest.SerializeToString,
+            flota_dot_v1_dot_following__pb2.StackWebhookResponse.FromString,
             options,
             channel_credentials,
             insecure,

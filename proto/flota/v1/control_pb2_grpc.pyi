@@ -5,6 +5,7 @@ What people and tools ask of the cluster. Every update names the version it rest
 
 from collections import abc as _abc
 from flota.v1 import control_pb2 as _control_pb2
+from flota.v1 import following_pb2 as _following_pb2
 from flota.v1 import local_pb2 as _local_pb2
 from flota.v1 import notifications_pb2 as _notifications_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
@@ -82,6 +83,11 @@ class ControlStub:
     RollbackStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]
     RemoveStack: _grpc.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]
     WatchStackRun: _grpc.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]
+    FollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]
+    UnfollowStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]
+    SyncStack: _grpc.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]
+    ListFollowedStacks: _grpc.UnaryUnaryMultiCallable[_following_pb2.ListFollowedStacksRequest, _following_pb2.ListFollowedStacksResponse]
+    StackWebhook: _grpc.UnaryUnaryMultiCallable[_following_pb2.StackWebhookRequest, _following_pb2.StackWebhookResponse]
     CreateNotifier: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.CreateNotifierRequest, _notifications_pb2.CreateNotifierResponse]
     ListNotifiers: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.ListNotifiersRequest, _notifications_pb2.ListNotifiersResponse]
     RemoveNotifier: _grpc.UnaryUnaryMultiCallable[_notifications_pb2.RemoveNotifierRequest, _notifications_pb2.RemoveNotifierResponse]
@@ -146,6 +152,11 @@ class ControlAsyncStub(ControlStub):
     RollbackStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RollbackStackRequest, _stack_pb2.RollbackStackResponse]  # type: ignore[assignment]
     RemoveStack: _aio.UnaryUnaryMultiCallable[_stack_pb2.RemoveStackRequest, _stack_pb2.RemoveStackResponse]  # type: ignore[assignment]
     WatchStackRun: _aio.UnaryStreamMultiCallable[_stack_pb2.WatchStackRunRequest, _stack_pb2.StackRun]  # type: ignore[assignment]
+    FollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.FollowStackRequest, _following_pb2.FollowStackResponse]  # type: ignore[assignment]
+    UnfollowStack: _aio.UnaryUnaryMultiCallable[_following_pb2.UnfollowStackRequest, _following_pb2.UnfollowStackResponse]  # type: ignore[assignment]
+    SyncStack: _aio.UnaryUnaryMultiCallable[_following_pb2.SyncStackRequest, _following_pb2.SyncStackResponse]  # type: ignore[assignment]
+    ListFollowedStacks: _aio.UnaryUnaryMultiCallable[_following_pb2.ListFollowedStacksRequest, _following_pb2.ListFollowedStacksResponse]  # type: ignore[assignment]
+    StackWebhook: _aio.UnaryUnaryMultiCallable[_following_pb2.StackWebhookRequest, _following_pb2.StackWebhookResponse]  # type: ignore[assignment]
     CreateNotifier: _aio.UnaryUnaryMultiCallable[_notifications_pb2.CreateNotifierRequest, _notifications_pb2.CreateNotifierResponse]  # type: ignore[assignment]
     ListNotifiers: _aio.UnaryUnaryMultiCallable[_notifications_pb2.ListNotifiersRequest, _notifications_pb2.ListNotifiersResponse]  # type: ignore[assignment]
     RemoveNotifier: _aio.UnaryUnaryMultiCallable[_notifications_pb2.RemoveNotifierRequest, _notifications_pb2.RemoveNotifierResponse]  # type: ignore[assignment]
@@ -459,6 +470,41 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _stack_pb2.WatchStackRunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_stack_pb2.StackRun], _abc.AsyncIterator[_stack_pb2.StackRun]]: ...
+
+    @_abc_1.abstractmethod
+    def FollowStack(
+        self,
+        request: _following_pb2.FollowStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.FollowStackResponse, _abc.Awaitable[_following_pb2.FollowStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def UnfollowStack(
+        self,
+        request: _following_pb2.UnfollowStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.UnfollowStackResponse, _abc.Awaitable[_following_pb2.UnfollowStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SyncStack(
+        self,
+        request: _following_pb2.SyncStackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.SyncStackResponse, _abc.Awaitable[_following_pb2.SyncStackResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListFollowedStacks(
+        self,
+        request: _following_pb2.ListFollowedStacksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.ListFollowedStacksResponse, _abc.Awaitable[_following_pb2.ListFollowedStacksResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def StackWebhook(
+        self,
+        request: _following_pb2.StackWebhookRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_following_pb2.StackWebhookResponse, _abc.Awaitable[_following_pb2.StackWebhookResponse]]: ...
 
     @_abc_1.abstractmethod
     def CreateNotifier(

@@ -22,6 +22,7 @@
 |   | which nodes have fetched the images of an update
 |   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
 |   | release commands, canaries and autoscaling |
+|   | release commands, canaries and autoscaling; stacks that follow a repository, services that follow an image |
 """
 
 LEVEL = 4

@@ -4,6 +4,8 @@ isort:skip_file
 Releases that check themselves (docs/releases.md), and replicas that follow the load (docs/autoscaling.md)."""
 
 from collections import abc as _abc
+from flota.v1 import types_pb2 as _types_pb2
+from flota.v1 import users_pb2 as _users_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
@@ -335,3 +337,61 @@ class ScaleStatus(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ScaleStatus: _TypeAlias = ScaleStatus  # noqa: Y015
+
+@_typing.final
+class FollowImage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    EVERY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def every(self) -> _duration_pb2.Duration:
+        """Between looks at the registry; unset = 5 minutes."""
+
+    def __init__(
+        self,
+        *,
+        every: _duration_pb2.Duration | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["every", b"every"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["every", b"every"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowImage: _TypeAlias = FollowImage  # noqa: Y015
+
+@_typing.final
+class FollowedImage(_message.Message):
+    """FollowedImage is the status of a service with FollowImage."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OWNER_FIELD_NUMBER: _builtins.int
+    TRIED_FIELD_NUMBER: _builtins.int
+    SPEC_VERSION_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    tried: _builtins.str
+    """The last digest that began an update, and the version that it made. It does not begin another."""
+    error: _builtins.str
+    """Why the registry cannot be asked, or its image is refused."""
+    @_builtins.property
+    def owner(self) -> _users_pb2.Owner:
+        """The user who set it up, with whose rights updates are made. Clients see only the name."""
+
+    @_builtins.property
+    def spec_version(self) -> _types_pb2.Version: ...
+    def __init__(
+        self,
+        *,
+        owner: _users_pb2.Owner | None = ...,
+        tried: _builtins.str = ...,
+        spec_version: _types_pb2.Version | None = ...,
+        error: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["owner", b"owner", "spec_version", b"spec_version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "owner", b"owner", "spec_version", b"spec_version", "tried", b"tried"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowedImage: _TypeAlias = FollowedImage  # noqa: Y015

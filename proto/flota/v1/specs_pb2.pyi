@@ -437,6 +437,7 @@ class ServiceSpec(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     CANARY_FIELD_NUMBER: _builtins.int
     AUTOSCALE_FIELD_NUMBER: _builtins.int
+    FOLLOW_IMAGE_FIELD_NUMBER: _builtins.int
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -488,6 +489,10 @@ class ServiceSpec(_message.Message):
         """With it, the replicas of `replicated` are only the number to begin with."""
 
     @_builtins.property
+    def follow_image(self) -> _releases_pb2.FollowImage:
+        """A new digest under the image's tag begins an update."""
+
+    @_builtins.property
     def lost_after(self) -> Global___LostAfter:
         """Unset = the cluster's."""
 
@@ -517,12 +522,13 @@ class ServiceSpec(_message.Message):
         release: _releases_pb2.ReleaseConfig | None = ...,
         canary: _releases_pb2.CanaryConfig | None = ...,
         autoscale: _releases_pb2.Autoscale | None = ...,
+        follow_image: _releases_pb2.FollowImage | None = ...,
         lost_after: Global___LostAfter | None = ...,
         backups: _abc.Iterable[Global___BackupPlan] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "canary", b"canary", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "schedule", b"schedule", "sleep_after", b"sleep_after", "task", b"task", "update", b"update"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["annotations", b"annotations", "autoscale", b"autoscale", "backups", b"backups", "balance", b"balance", "canary", b"canary", "depends_on", b"depends_on", "endpoint", b"endpoint", "follow_image", b"follow_image", "global", b"global", "global_job", b"global_job", "lost_after", b"lost_after", "mode", b"mode", "muted", b"muted", "rebalance", b"rebalance", "release", b"release", "replicated", b"replicated", "replicated_job", b"replicated_job", "rollback", b"rollback", "routes", b"routes", "schedule", b"schedule", "sleep_after", b"sleep_after", "stopped", b"stopped", "task", b"task", "update", b"update"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_mode: _TypeAlias = _typing.Literal["replicated", "global", "replicated_job", "global_job"]  # noqa: Y015
     _WhichOneofArgType_mode: _TypeAlias = _typing.Literal["mode", b"mode"]  # noqa: Y015

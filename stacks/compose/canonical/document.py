@@ -97,6 +97,8 @@ _EXTENSION = fields(
         **dict.fromkeys(("schedule", "time_zone"), text),
         **dict.fromkeys(("time_limit", "catch_up"), duration),
         "sleep_after": duration,
+        "follow_image": flag,
+        "follow_image_every": duration,
         **{each.name: in_syntax(syntax_of(each)) for each in release_settings.SETTINGS},
         "update_deadline": duration,
         "rollback_deadline": duration,

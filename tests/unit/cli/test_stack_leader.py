@@ -127,7 +127,7 @@ def test_a_waiting_run_holds_the_stack_only_while_it_is_followed(
     until_run(swarm, first, lambda run: run.waiting)
     assert names(swarm, "configs") == ["shop.deploying"], "older clients wait, too"
     monkeypatch.setattr(lock, "_RECONNECT_SECONDS", 0)
-    with swarm.control._followers.following(first), pytest.raises(OutOfSequence, match="root is deploying stack shop"):
+    with swarm.control.followers.following(first), pytest.raises(OutOfSequence, match="root is deploying stack shop"):
         call(swarm, "ApplyStack", request(WAITING))
     assert deploy("services: {db: {image: 'db:2'}}")[0].startswith("Updating service shop_db")
     assert until_run(swarm, first, lambda run: run.finished).failure.endswith("waiting; shop_web is not deployed")

@@ -1,0 +1,135 @@
+"""Runs git's own client against a repository that a user named, with nothing of this machine's settings or keys."""
+
+import asyncio
+import base64
+import os
+import shlex
+import signal
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+_PASSED_ON = ("PATH", "http_proxy", "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY")
+_SETTINGS = {
+    # A pack stays one file, which a limit on the size of files bounds.
+    "fetch.unpackLimit": "1",
+    "transfer.fsckObjects": "true",
+    "fetch.fsck.zeroPaddedFilemode": "ignore",
+    "gc.auto": "0",
+    "maintenance.auto": "false",
+}
+_MOST_OUTPUT, _MOST_ERRORS = 64 << 20, 64 << 10
+
+
+class GitError(Exception):
+    """The message is one line for the user."""
+
+
+def is_ssh(url: str) -> bool:
+    """Also git's short form, HOST:PATH."""
+    return url.startswith("ssh://") or "://" not in url
+
+
+def passed_on() -> dict[str, str]:
+    """All that a child gets of this process's environment."""
+    return {name: os.environ[name] for name in _PASSED_ON if name in os.environ}
+
+
+class Remote:
+    """One repository. `folder` is private and in memory: it gets the key of SSH."""
+
+    def __init__(self, url: str, credentials: bytes, known_hosts: str, folder: Path) -> None:
+        self.url, self._hosts_file = url, folder / "known_hosts"
+        settings = dict(_SETTINGS)
+        self._environment = passed_on() | {
+            "HOME": str(folder),
+            "GIT_CONFIG_NOSYSTEM": "1",
+            "GIT_TERMINAL_PROMPT": "0",
+            "GIT_ALLOW_PROTOCOL": "https:http:ssh:git",
+            "GIT_CEILING_DIRECTORIES": str(folder.parent),
+        }
+        self._folder = folder
+        if is_ssh(url):
+            self._environment["GIT_SSH_COMMAND"] = self._ssh(credentials, known_hosts)
+        elif login := credentials.strip():
+            basic = base64.b64encode(login if b":" in login else b"oauth2:" + login).decode()
+            # git would send the header on to wherever a redirect leads.
+            settings |= {"http.extraHeader": f"Authorization: Basic {basic}", "http.followRedirects": "false"}
+        self._environment["GIT_CONFIG_COUNT"] = str(len(settings))
+        for number, (key, value) in enumerate(settings.items()):
+            self._environment |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
+
+    def _ssh(self, key: bytes, known_hosts: str) -> str:
+        (key_file := self._folder / "key").touch(0o600)
+        # ssh takes no key without its last line break.
+        key_file.write_bytes(key.strip().replace(b"\r\n", b"\n") + b"\n")
+        self._hosts_file.write_text(known_hosts)
+        options = (
+            *("BatchMode=yes", "IdentitiesOnly=yes", "IdentityAgent=none", "UpdateHostKeys=no"),
+            f"StrictHostKeyChecking={'yes' if known_hosts else 'accept-new'}",
+            *(f"UserKnownHostsFile={self._hosts_file}", "GlobalKnownHostsFile=/dev/null"),
+        )
+        return shlex.join(["ssh", "-F", "/dev/null", "-i", str(key_file), *(f"-o{option}" for option in options)])
+
+    @property
+    def known_hosts(self) -> str:
+        """With the key that a server has shown at the first contact."""
+        return self._hosts_file.read_text() if is_ssh(self.url) else ""
+
+    async def head(self, branch: str, limit: float) -> str:
+        """The commit that the branch names now. Raises GitError."""
+        reference = f"refs/heads/{branch}"
+        for line in (await self.git("ls-remote", "--heads", "--", self.url, reference, limit=limit)).splitlines():
+            commit, _, name = line.decode(errors="replace").partition("\t")
+            if name == reference:
+                return commit
+        raise GitError(f"it has no branch {branch}")
+
+    async def git(self, *arguments: str, limit: float) -> bytes:
+        """The output of a command that takes at most `limit` seconds. Raises GitError."""
+        try:
+            status, output, errors = await run(["git", *arguments], self._environment, self._folder, limit)
+        except FileNotFoundError:
+            raise GitError("git is not installed on the leader: apt-get install git") from None
+        except TimeoutError:
+            raise GitError(f"git did not finish within {limit:g} s") from None
+        if status:
+            lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
+            said = [line for line in lines if not line.startswith(("@", "Warning: Permanently", "hint:"))][:2]
+            raise GitError(" ".join(line.removeprefix("fatal: ") for line in said)[:400] or f"git ended with {status}")
+        return output
+
+
+async def run(
+    command: Sequence[str], environment: Mapping[str, str], folder: Path, limit: float, given: bytes = b""
+) -> tuple[int, bytes, bytes]:
+    """Status, output and errors of a child, which ends with all its own. Raises OSError, TimeoutError, GitError."""
+    pipe = asyncio.subprocess.PIPE
+    child = await asyncio.create_subprocess_exec(
+        *command, stdin=pipe, stdout=pipe, stderr=pipe, env=dict(environment), cwd=folder, start_new_session=True
+    )
+    assert child.stdin is not None
+    assert child.stdout is not None
+    assert child.stderr is not None
+    readers = [asyncio.create_task(_read(*one)) for one in ((child.stdout, _MOST_OUTPUT), (child.stderr, _MOST_ERRORS))]
+    try:
+        async with asyncio.timeout(limit):
+            child.stdin.write(given)
+            child.stdin.close()
+            output, errors = await asyncio.gather(*readers)
+            return await child.wait(), output, errors
+    finally:
+        for reader in readers:
+            reader.cancel()
+        if child.returncode is None:
+            with suppress(ProcessLookupError):
+                os.killpg(child.pid, signal.SIGKILL)
+            await child.wait()
+
+
+async def _read(stream: asyncio.StreamReader, most: int) -> bytes:
+    try:
+        await stream.readexactly(most)
+    except asyncio.IncompleteReadError as ended:
+        return ended.partial
+    raise GitError(f"the answer is larger than {most >> 10:,} KiB")

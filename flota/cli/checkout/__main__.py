@@ -1,0 +1,27 @@
+"""A ReadCommitRequest on standard input, a ReadCommitResponse on standard output."""
+
+import asyncio
+import os
+import resource
+import signal
+import sys
+
+from flota.cli.checkout.fetching import LARGEST
+from flota.cli.checkout.reading import read_commit
+from flota.v1.following_pb2 import ReadCommitRequest
+
+# Seconds after which it ends by itself, should the manager have been killed.
+_LIFE = 3600
+
+
+def main() -> None:
+    resource.setrlimit(resource.RLIMIT_FSIZE, (LARGEST, LARGEST))
+    signal.alarm(_LIFE)
+    request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
+    request.folder = os.path.realpath(request.folder)
+    answer = asyncio.run(read_commit(request))
+    sys.stdout.buffer.write(answer.SerializeToString())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,54 @@
+"""Fetches a branch's newest commit into an empty folder: nothing is kept that a force-push could contradict."""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from flota.base.git import Remote
+from flota.stacks.errors import ComposeError
+
+# Bytes of the fetched pack and of the files, their number, and seconds for each step.
+LARGEST, _MOST_FILES, _LIMIT = 1 << 30, 200_000, 300.0
+
+
+@dataclass
+class Checkout:
+    """The files of one commit are below `top`, once `fill` has returned."""
+
+    remote: Remote
+    folder: Path
+    commit: str = ""
+    submodules: tuple[Path, ...] = ()
+
+    @property
+    def top(self) -> Path:
+        return self.folder / "files"
+
+    async def fetch(self, branch: str) -> None:
+        """Raises GitError."""
+        await self._git("init", "--quiet", "--bare", "--template=")
+        await self._git("fetch", "--quiet", "--depth=1", "--no-tags", "--", self.remote.url, f"refs/heads/{branch}")
+        self.commit = (await self._git("rev-parse", "FETCH_HEAD^{commit}")).decode().strip()
+
+    async def fill(self) -> None:
+        """Raises GitError, ComposeError (too large)."""
+        listing = await self._git("ls-tree", "-r", "-l", "-z", self.commit)
+        entries = [entry.split(b"\t", 1) for entry in listing.split(b"\0") if entry]
+        sizes = [about.split()[-1] for about, _ in entries]
+        if len(entries) > _MOST_FILES or sum(int(size) for size in sizes if size.isdigit()) > LARGEST:
+            raise ComposeError(f"the commit has more than {_MOST_FILES:,} files or {LARGEST >> 30} GiB")
+        self.submodules = tuple(self.top / os.fsdecode(name) for about, name in entries if b" commit " in about)
+        self.top.mkdir()
+        await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
+
+    def inside(self, path: str | Path) -> Path:
+        """The file that a path leads to. Raises ValueError if that is not in the checkout."""
+        found = Path(os.path.realpath(path))
+        if not found.is_relative_to(self.top):
+            raise ValueError("it leads out of the repository")
+        if any(found.is_relative_to(one) for one in self.submodules):
+            raise ValueError("it is in a submodule, and those are not fetched")
+        return found
+
+    async def _git(self, *arguments: str) -> bytes:
+        return await self.remote.git(f"--git-dir={self.folder / 'git'}", *arguments, limit=_LIMIT)

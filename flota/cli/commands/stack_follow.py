@@ -1,0 +1,87 @@
+"""`flota stack follow`, `sync` and `unfollow`: deploys from git."""
+
+from __future__ import annotations
+
+from typing import IO, Any
+
+import click
+
+from flota.cli import completion
+from flota.cli.groups import Command
+from flota.cli.options import detach_option
+from flota.cli.service.options import Decorator
+from flota.cli.session import Session, talks
+
+_stack = click.argument("name", metavar="STACK", shell_complete=completion.stacks)
+
+
+def _secret(flag: str, text: str) -> Decorator:
+    return click.option(flag, metavar="SECRET", default="", help=text, shell_complete=completion.secrets)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota stack follow shop --git https://git.example.com/shop.git --branch main --path deploy/compose.yml",
+        "flota stack follow shop --git git@git.example.com:shop.git --git-secret shop_key --age-secret shop_age",
+    ],
+)
+@click.option("--git", "url", metavar="URL", required=True, help="The repository.")
+@click.option("--branch", metavar="NAME", default="main", show_default=True, help="The branch to deploy.")
+@click.option("--path", "paths", metavar="FILE", multiple=True, help="Compose file in the repository (compose.yml).")
+@click.option("--every", metavar="DURATION", help="Time between looks at the branch (1m).")
+@_secret("--git-secret", "Secret with TOKEN or USER:TOKEN, or with a private key for SSH.")
+@click.option("--known-hosts", type=click.File(), help="Keys of the SSH server (default: the one that it shows now).")
+@_secret("--age-secret", "Secret with the age key for files that SOPS has encrypted.")
+@_secret("--registry-secret", "Secret with a Docker config.json that has the logins of registries.")
+@_secret("--webhook-secret", "Secret that webhooks are signed with.")
+@click.option("--prune", is_flag=True, help="Remove services that a commit no longer defines.")
+@click.option("--undo-drift", is_flag=True, help="Undo changes that are made by hand.")
+@detach_option
+@_stack
+@talks
+async def follow(
+    session: Session, /, name: str, every: str | None, known_hosts: IO[str] | None, detach: bool, **fields: Any
+) -> None:
+    """Have the managers deploy each new commit of a branch as STACK, with your rights.
+
+    Run it again to change how; flags that you leave out return to their defaults.
+    """
+    from flota.cli.service.scalars import read_flag
+    from flota.client.stacks.followed import until_looked
+    from flota.specs.syntax.units import duration_message, parse_duration
+    from flota.v1.following_pb2 import FollowSpec, FollowStackRequest
+
+    fields["paths"] = fields["paths"] or ["compose.yml"]
+    spec = FollowSpec(known_hosts=known_hosts.read() if known_hosts else "", **fields)
+    if every is not None:
+        spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))
+    answer = await session.control.FollowStack(FollowStackRequest(name=name, spec=spec))
+    click.echo(f"Stack {name} follows branch {spec.branch} of {spec.url}")
+    if not detach:
+        await until_looked(session, answer.stack, click.echo)
+
+
+@click.command(cls=Command, examples=["flota stack sync shop"])
+@detach_option
+@_stack
+@talks
+async def sync(session: Session, name: str, detach: bool) -> None:
+    """Deploy the newest commit of the branch that STACK follows now, also if it has failed or was changed by hand."""
+    from flota.client.stacks.followed import until_looked
+    from flota.v1.following_pb2 import SyncStackRequest
+
+    answer = await session.control.SyncStack(SyncStackRequest(name=name))
+    if not detach:
+        await until_looked(session, answer.stack, click.echo)
+
+
+@click.command(cls=Command, examples=["flota stack unfollow shop"])
+@_stack
+@talks
+async def unfollow(session: Session, name: str) -> None:
+    """Deploy no more commits as STACK; it runs on as it is."""
+    from flota.v1.following_pb2 import UnfollowStackRequest
+
+    await session.control.UnfollowStack(UnfollowStackRequest(name=name))
+    click.echo(name)

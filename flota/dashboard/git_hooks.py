@@ -1,0 +1,33 @@
+"""The address that a git server calls after a push. The leader checks the signature, and only looks at the branch."""
+
+import grpc
+from aiohttp import web
+
+from flota.dashboard.pages import CLUSTER
+from flota.v1.following_pb2 import StackWebhookRequest
+
+routes = web.RouteTableDef()
+
+# GitHub's, which Gitea and Forgejo send too; Bitbucket's.
+_SIGNATURES = ("X-Hub-Signature-256", "X-Hub-Signature")
+
+
+@routes.post("/hooks/stacks/{name}", name="git-hook")
+async def pushed(request: web.Request) -> web.StreamResponse:
+    """Authorized by its signature, without a session."""
+    signature = next((request.headers[name] for name in _SIGNATURES if name in request.headers), "")
+    token = request.headers.get("X-Gitlab-Token", "")
+    if not (signature + token + request.match_info["name"]).isprintable():
+        raise web.HTTPBadRequest
+    call = StackWebhookRequest(
+        name=request.match_info["name"],
+        body=await request.read(),
+        signature=signature.removeprefix("sha256="),
+        token=token,
+    )
+    try:
+        await request.app[CLUSTER].session.control.StackWebhook(call)
+    except grpc.aio.AioRpcError as error:
+        status = 404 if error.code() == grpc.StatusCode.NOT_FOUND else 502
+        return web.json_response({"looking": False, "error": error.details()}, status=status)
+    return web.json_response({"looking": True}, status=202)

@@ -1,0 +1,54 @@
+"""Validation of what a stack follows."""
+
+import posixpath
+import re
+from urllib.parse import urlsplit
+
+from flota.specs.errors import SpecError
+from flota.specs.rules.names import check_duration
+from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.v1.following_pb2 import FollowSpec
+
+_SCHEMES = ("https", "http", "ssh", "git")
+_SHORT_SSH = re.compile(r"([\w.][\w.-]*@)?(\w[\w.-]*|\[[0-9a-fA-F:]+\]):(?![:-])\S+", re.ASCII)
+# git-check-ref-format(1)
+_BAD_BRANCH = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//|^[-/.]|/\.|[/.]$|\.lock(/|$)")
+_LONGEST, _MOST_PATHS, _MOST_KNOWN_HOSTS = 1000, 20, 64 << 10
+
+
+def check_follow(spec: FollowSpec) -> None:
+    """Raises SpecError."""
+    if allowed := _against_url(spec):
+        raise SpecError.of("url", "repository", re.sub(r"//[^/@]*@", "//", spec.url), allowed)
+    if not spec.branch or len(spec.branch) > _LONGEST or _BAD_BRANCH.search(spec.branch):
+        raise SpecError.of("branch", "branch", spec.branch, "the name of a branch is needed")
+    if not 1 <= len(spec.paths) <= _MOST_PATHS:
+        raise SpecError.of("paths", "number of paths", len(spec.paths), f"allowed is 1 to {_MOST_PATHS}")
+    for path in spec.paths:
+        if posixpath.normpath(path).split("/")[0] in ("", ".", "..") or "\0" in path or len(path) > _LONGEST:
+            raise SpecError.of("paths", "path", path, "a file from the top of the repository is needed")
+    check_duration("every", "every", spec.every)
+    if spec.HasField("every") and nanoseconds_of(spec.every) < NANO:
+        raise SpecError.of("every", "every", format_duration(nanoseconds_of(spec.every)), "at least 1s is needed")
+    if len(spec.known_hosts) > _MOST_KNOWN_HOSTS:
+        raise SpecError("known_hosts", f"the known hosts are larger than {_MOST_KNOWN_HOSTS >> 10} KiB")
+
+
+def _against_url(spec: FollowSpec) -> str:
+    url, needed = spec.url, "https://HOST/PATH, ssh://USER@HOST/PATH, USER@HOST:PATH, http:// or git:// is needed"
+    if len(url) > _LONGEST or not url.isprintable() or " " in url:
+        return needed
+    scheme = "ssh"
+    if "://" in url:
+        try:
+            parts = urlsplit(url)
+        except ValueError:
+            return needed
+        scheme = url.partition("://")[0]
+        if scheme not in _SCHEMES or not parts.hostname or parts.netloc.startswith("-"):
+            return needed
+        if parts.password or (parts.username and scheme != "ssh"):
+            return "everybody could read a login in it: put that into a secret, --git-secret"
+    elif not _SHORT_SSH.fullmatch(url):
+        return needed
+    return "SSH needs a private key: --git-secret" if scheme == "ssh" and not spec.git_secret else ""

@@ -1,0 +1,107 @@
+"""What a followed stack needs next, and how its status changes with what came of that. Pure."""
+
+import copy
+import hashlib
+from collections.abc import Iterable
+from enum import Enum, auto
+
+from flota.stacks.plan import Change, Plan
+from flota.stacks.records import CONVERGED
+from flota.v1.following_pb2 import FollowSpec, FollowStatus
+from flota.v1.objects_pb2 import Service
+from flota.v1.stack_pb2 import StackRun, StoredRevision
+
+EVERY = 60.0
+# After errors the time between looks doubles up to this many seconds, unless it is longer anyway.
+_LONGEST_BACKOFF = 600.0
+_MOST_DRIFT, _LONGEST_TEXT = 20, 1000
+
+
+class Step(Enum):
+    """What to do for a stack."""
+
+    WAIT = auto()
+    LOOK = auto()
+    # Its rollback was decided, and has no run yet.
+    ROLL_BACK = auto()
+    # Its run is over, or was never accepted.
+    CONCLUDE = auto()
+
+
+def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
+    """`run` is that of the status, if it exists."""
+    if not status.run.id:
+        return Step.LOOK if is_due or status.asked != status.answered else Step.WAIT
+    if run is None:
+        return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
+    return Step.CONCLUDE if run.finished else Step.WAIT
+
+
+def pause(spec: FollowSpec, errors: int) -> float:
+    """Seconds until the next look, after so many in a row that failed."""
+    every = spec.every.ToNanoseconds() / 1e9 or EVERY
+    return max(every, min(every * 2.0 ** min(errors, 10), _LONGEST_BACKOFF))
+
+
+def is_to_deploy(status: FollowStatus, head: str) -> bool:
+    """Whether the branch's commit is to be read."""
+    return head != status.failed_commit and (head != status.commit or status.outdated)
+
+
+def good_revision(past: Iterable[StoredRevision]) -> int:
+    """The newest revision that is not known to have failed; 0 = none."""
+    return max((one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete), default=0)
+
+
+def failed(status: FollowStatus, commit: str, why: str) -> FollowStatus:
+    """The commit is not tried again."""
+    changed = copy.deepcopy(status)
+    changed.ClearField("run")
+    changed.failed_commit, changed.failure, changed.error = commit, why[:_LONGEST_TEXT], ""
+    return changed
+
+
+def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollback_id: str) -> FollowStatus:
+    """After the status' run, which made `revision`. `rollback_id` is empty if somebody else has the stack in hand."""
+    own, changed = status.run, copy.deepcopy(status)
+    changed.ClearField("run")
+    if run is None:
+        # A leader failed between the decision and the run: the commit is read again.
+        changed.asked += 1
+    elif own.goes_back:
+        changed.drift_checked = ""
+        if run.failure:
+            changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_LONGEST_TEXT]
+        elif own.revision == status.revision:
+            changed.revision = revision or status.revision
+    elif run.failure:
+        changed = failed(status, own.commit, run.failure)
+        if own.revision and rollback_id:
+            changed.run.CopyFrom(FollowStatus.Run(id=rollback_id, revision=own.revision, goes_back=True))
+    else:
+        changed = FollowStatus(looked_at=status.looked_at, asked=status.asked, answered=status.answered)
+        changed.commit, changed.revision, changed.outdated = own.commit, revision, status.outdated
+        changed.built.update(own.built)
+    return changed
+
+
+def versions(services: Iterable[Service]) -> str:
+    """Differs when any of the services has got another spec, has come or has gone."""
+    return hashlib.sha256(repr(sorted((one.id, one.spec_version.index) for one in services)).encode()).hexdigest()[:16]
+
+
+def drift_of(plan: Plan, following_images: Iterable[str]) -> list[str]:
+    """What differs from a revision, by the plan that would restore it. A followed image's new digest does not."""
+    lines, follow = [], set(following_images)
+    for step in plan.changes:
+        keys = [one.key for one in step.changes if not (one.key == "image" and step.name in follow and _same_tag(one))]
+        if step.action != "change":
+            word = {"create": "was removed", "remove": "was added"}.get(step.action, f"differs: {step.note}")
+            lines.append(f"{step.kind} {step.name} {word}"[:_LONGEST_TEXT])
+        elif keys:
+            lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}"[:_LONGEST_TEXT])
+    return lines[:_MOST_DRIFT]
+
+
+def _same_tag(change: Change) -> bool:
+    return (change.old or "").partition("@")[0] == (change.new or "").partition("@")[0]

@@ -1,0 +1,181 @@
+"""Stacks that follow a real git server, and services that follow a real registry."""
+
+import hashlib
+import hmac
+import http.client
+import json
+import os
+import ssl
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab, busybox
+from flota.v1.control_pb2 import GetServiceRequest
+from flota.v1.following_pb2 import ListFollowedStacksRequest
+from flota.v1.types_pb2 import UpdateStatus
+from tests.cluster.following.repository import Repository
+from tests.cluster.images.registry import Registry
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+from tests.unit.images.making import MadeImage, tar
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git")]
+COMPOSE = """
+x-quick: &quick {init: true, deploy: {update_config: {monitor: 500ms}, rollback_config: {monitor: 0s}}}
+services:
+  web: {<<: *quick, image: "busybox:latest", command: "${COMMAND:-sleep 1000}", environment: [VERSION, HOME]}
+  built: {<<: *quick, build: app, image: "shop:1", command: sleep 1000}
+"""
+FIRST = {
+    "compose.yml": COMPOSE,
+    ".env": "VERSION=1\n",
+    "app/Dockerfile": "FROM busybox:latest\nCOPY page /page\n",
+    "app/page": "one\n",
+}
+
+
+class Shop:
+    """The stack `shop`, whose operator has it follow a repository that w1 serves."""
+
+    def __init__(self, swarm: Swarm, folder: Path, *flags: str) -> None:
+        self.swarm, self.folder, self.via = swarm, folder, "m1"
+        self.repository, server = Repository(folder / "served/shop"), swarm.lab.nodes["w1"]
+        base = f"--base-path={folder / 'served'}"
+        server.exec(["git", "daemon", "--detach", "--export-all", f"--listen={server.address}", base])
+        self.url = f"git://{server.address}/shop"
+        self.flota("user", "create", "ci", str(folder / "ci"), "--role", "operator", "--stack", "shop")
+
+    def flota(self, *arguments: str) -> str:
+        return self.swarm.lab.nodes[self.via].flota(*arguments)
+
+    def as_operator(self, *arguments: str, input: str = "") -> subprocess.CompletedProcess:
+        command = [sys.executable, "-m", "flota.cli", "-H", f"tcp://{self.swarm.lab.nodes[self.via].address}"]
+        environment = os.environ | {"FLOTA_CERT_PATH": str(self.folder / "ci")}
+        return subprocess.run([*command, *arguments], env=environment, input=input, capture_output=True, text=True)
+
+    def status(self):
+        return self.swarm.control(self.via).ListFollowedStacks(ListFollowedStacksRequest(), timeout=30).stacks[0].status
+
+    def until(self, what: str, check: Callable) -> None:
+        wait_until(lambda: check(status := self.status()) and not status.run.id, what, 120)
+
+    def runs(self, commit: str) -> None:
+        self.until(f"commit {commit} runs", lambda status: status.commit.startswith(commit))
+
+    def fails(self, commit: str) -> str:
+        self.until(f"commit {commit} has failed", lambda status: status.failed_commit.startswith(commit))
+        return self.status().failure
+
+    def tasks(self, name: str) -> list[str]:
+        return [task.id for task in self.swarm.tasks(f"shop_{name}", self.via)]
+
+    def variables(self) -> list[str]:
+        return list(self.swarm.tasks("shop_web", self.via)[0].spec.container.env)
+
+
+def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    with Swarm(make_lab(1, 1)) as swarm:
+        shop = Shop(swarm, tmp_path)
+        first = shop.repository.commit(FIRST)
+        refused = shop.as_operator("stack", "follow", "shop", "--git", shop.url, "--branch", "nope")
+        assert "it has no branch nope" in refused.stderr
+        followed = shop.as_operator("stack", "follow", "shop", "--git", shop.url, "--every", "1s", "--undo-drift")
+        assert (followed.stderr, followed.stdout.splitlines()[-1]) == ("", f"Stack shop runs commit {first}")
+        assert shop.flota("stack", "ls", "--format", "{{.Name}} {{.Commit}} {{.State}}") == f"shop {first} synced\n"
+        assert (shop.variables(), shop.flota("exec", "shop_built", "cat", "/page")) == (["VERSION=1"], "one\n")
+        built = shop.tasks("built")
+
+        shop.runs(shop.repository.commit({".env": "VERSION=2\n"}, "--amend"))
+        assert (shop.variables(), shop.tasks("built")) == (["VERSION=2"], built)
+
+        assert "non-zero exit" in shop.fails(shop.repository.commit({".env": "VERSION=3\nCOMMAND=false\n"}))
+        assert (shop.variables(), shop.tasks("built")) == (["VERSION=2"], built)
+        web = shop.tasks("web")
+        privileged = {
+            ".env": "VERSION=2\n",
+            "compose.yml": COMPOSE.replace("build: app,", "build: app, privileged: true,"),
+        }
+        assert "admin" in shop.fails(shop.repository.commit(privileged))
+        shop.repository.git("branch", "--move", "main", "other")
+        shop.until("the branch is missed", lambda status: "no branch main" in status.error)
+        shop.repository.git("branch", "--move", "other", "main")
+        shop.runs(shop.repository.commit({"compose.yml": COMPOSE, "app/page": "two\n"}))
+        assert (shop.tasks("web"), shop.flota("exec", "shop_built", "cat", "/page")) == (web, "two\n")
+
+        shop.flota("service", "scale", "--detach", "shop_web=3")
+        wait_until(
+            lambda: "shop_web has another deploy.replicas" in shop.flota("events", "--since", "1m", "--until", "0s"),
+            "drift",
+        )
+        shop.until("it is undone", lambda status: not status.drift and len(shop.tasks("web")) == 1)
+        shop.flota("stack", "rm", "shop")
+        assert shop.flota("stack", "ls", "--format", "{{.Name}}") == ""
+        assert not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*"))
+
+
+@pytest.mark.soak
+def test_a_webhook_makes_it_look_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
+    with Swarm(make_lab(3, 1)) as swarm:
+        shop = Shop(swarm, tmp_path)
+        shop.via = "m2"
+        shop.repository.commit(FIRST)
+        shop.as_operator("secret", "create", "shop_hook", "-", input="sesame\n")
+        shop.flota("swarm", "update", "--dashboard", "8443")
+        flags = ("--git", shop.url, "--every", "1h", "--webhook-secret", "shop_hook")
+        assert shop.as_operator("stack", "follow", "shop", *flags).returncode == 0
+        images = {task.spec.container.image for task in swarm.tasks("shop_built", "m2")}
+        second = shop.repository.commit({".env": "VERSION=2\n", "compose.yml": COMPOSE.replace("500ms", "5s")})
+
+        def call(key: bytes) -> int:
+            context, body = ssl._create_unverified_context(), json.dumps({"after": second}).encode()
+            connection = http.client.HTTPSConnection(swarm.lab.nodes["m2"].address, 8443, context=context, timeout=30)
+            signature = "sha256=" + hmac.new(key, body, hashlib.sha256).hexdigest()
+            connection.request("POST", "/hooks/stacks/shop", body, {"X-Hub-Signature-256": signature})
+            return connection.getresponse().status
+
+        assert (call(b"guess"), call(b"sesame")) == (404, 202)
+        wait_until(lambda: shop.status().run.id, "the deploy begins")
+        swarm.lab.kill("m1")
+        shop.runs(second)
+        third = shop.repository.commit({".env": "VERSION=3\n"})
+        assert third in shop.as_operator("stack", "sync", "shop").stdout
+        assert shop.variables() == ["VERSION=3"]
+        assert {task.spec.container.image for task in swarm.tasks("shop_built", "m2")} == images
+
+
+@pytest.mark.soak
+def test_a_new_digest_is_deployed_and_a_bad_one_is_rolled_back_once(make_lab, tmp_path: Path, monkeypatch) -> None:
+    def image(script: str) -> MadeImage:
+        return MadeImage([busybox._layer(busybox.executable()), tar([("run", script.encode())])], compression="gzip")
+
+    monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
+    lab = make_lab(1, 0)
+    registry = Registry(tmp_path / "registry", host=lab.plan.host_address)
+    (tmp_path / "registries.conf").write_text(f'[[registry]]\nlocation = "{registry.address}"\ninsecure = true\n')
+    registry.start()
+    try:
+        with Swarm(lab) as swarm:
+
+            def has(digest: str, state: int) -> bool:
+                found = swarm.control().GetService(GetServiceRequest(service_id="web"), timeout=30).service
+                return found.spec.task.container.image.endswith(digest) and found.update_status.state == state
+
+            def asked(method: str) -> int:
+                return sum(one.startswith(f"{method} /v2/web/manifests/") for one in registry.requests())
+
+            registry.push(image("sleep 1000"), "web:1")
+            flags = ("--name", "web", "--init", "--follow-image-every", "1s", "--update-monitor", "2s")
+            lab.nodes["m1"].flota("service", "create", *flags, f"{registry.address}/web:1", "sh", "/run")
+            good = registry.push(image("sleep 2000"), "web:1")
+            wait_until(lambda: has(good, UpdateStatus.STATE_COMPLETED), "the new image runs", 90)
+            registry.push(image("false"), "web:1")
+            wait_until(lambda: has(good, UpdateStatus.STATE_ROLLBACK_COMPLETED), "the bad one is rolled back", 90)
+            heads, gets = asked("HEAD"), asked("GET")
+            wait_until(lambda: asked("HEAD") >= heads + 3, "it looks again")
+            assert (asked("GET"), has(good, UpdateStatus.STATE_ROLLBACK_COMPLETED)) == (gets, True)
+    finally:
+        registry.stop()

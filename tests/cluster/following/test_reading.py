@@ -1,0 +1,123 @@
+"""What the leader makes of a commit: git's own client against servers on loopback, and files of the real SOPS."""
+
+import asyncio
+import base64
+import json
+import os
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pyrage
+import pytest
+from ruamel.yaml import YAML
+
+from flota.cli.checkout.reading import read_commit
+from flota.stacks.sops import decrypted
+from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
+from tests.cluster.following.repository import Repository
+from tests.needs import TOOLS
+
+pytestmark = pytest.mark.needs("git")
+KEY = pyrage.x25519.Identity.generate()
+WEB = "services: {web: {image: busybox, %s}}\n"
+
+
+@pytest.fixture
+def read(tmp_path: Path, monkeypatch):
+    """Commits files, and reads them over HTTP from a server that wants a login."""
+
+    class Backend(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if self.headers.get("Authorization") != "Basic " + base64.b64encode(b"ci:token").decode():
+                return self.send_error(403)
+            path, _, query = self.path.partition("?")
+            given = {"GIT_PROJECT_ROOT": str(tmp_path), "GIT_HTTP_EXPORT_ALL": "1", "PATH_INFO": path}
+            given |= {"QUERY_STRING": query, "REQUEST_METHOD": self.command, "PATH": os.environ["PATH"]}
+            given |= {"CONTENT_TYPE": self.headers.get("Content-Type", "")}
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            answer = subprocess.run(["git", "http-backend"], env=given, input=body, capture_output=True).stdout
+            return self.wfile.write(b"HTTP/1.0 200 OK\r\n" + answer)
+
+        do_POST = do_GET
+
+    def commit_and_read(files, login=b"ci:token\n"):
+        Repository(tmp_path / "shop").commit(files)
+        spec = FollowSpec(url=f"http://127.0.0.1:{server.server_port}/shop", branch="main", paths=["compose.yml"])
+        request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
+        for field in ("folder", "private_folder"):
+            (tmp_path / field).mkdir()
+            setattr(request, field, str(tmp_path / field))
+        return asyncio.run(read_commit(request))
+
+    for name in ("HOME", "DOCKER_CONFIG", "no_proxy"):
+        monkeypatch.setenv(name, "*")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Backend) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield commit_and_read
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("files", "why"),
+    [
+        ({"compose.yml": ""}, "compose.yml"),
+        ({"compose.yml": "services: {}"}, "services"),
+        ({"other.yml": WEB % ""}, "compose.yml: cannot read it"),
+        ({"compose.yml": Path("/etc/hostname")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "env_file: ../git/config"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "env_file: up/etc/os-release", "up": Path("/")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "", ".env": Path("/etc/os-release")}, "leads out of the repository"),
+        ({"compose.yml": "include: [/etc/hostname]"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: /etc"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: .", ".dockerignore": Path("/etc/passwd")}, "leads out of the repository"),
+        ({"compose.yml": WEB % "build: {context: ., network: host}"}, "needs the role admin"),
+        ({"compose.yml": WEB % "volumes: ['./html:/html']"}, "mounts html, which no node has"),
+        ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
+    ],
+)
+def test_a_commit_that_would_do_harm_is_refused(read, files, why):
+    answer = read(files)
+    assert (why in answer.error, answer.may_pass, answer.HasField("stack")) == (True, False, False), answer.error
+
+
+def test_a_wrong_login_is_not_the_commits_fault(read):
+    answer = read({"compose.yml": WEB % ""}, login=b"wrong")
+    assert (answer.may_pass, answer.commit, "403" in answer.error) == (True, "", True)
+
+
+def encrypted(folder: Path, name: str, content: str, *flags: str) -> str:
+    (folder / name).write_text(content)
+    command = [TOOLS["sops"], "encrypt", "--age", str(KEY.to_public()), *flags, name]
+    environment = {"SOPS_DISABLE_VERSION_CHECK": "1", "HOME": str(folder)}
+    return subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True, text=True).stdout
+
+
+@pytest.mark.needs("sops")
+def test_files_of_sops_are_decrypted_before_they_are_parsed(read, tmp_path: Path):
+    compose = WEB % "secrets: [key], environment: {A: '${A}', B: 'no'}" + "secrets: {key: {file: key.pem}}"
+    plain = {"compose.yml": compose, ".env": "# why\nA=a=b\n", "key.pem": "line\nñ"}
+    stack = read({name: encrypted(tmp_path, name, text) for name, text in plain.items()}).stack
+    assert (list(stack.services[0].task.container.env), stack.secrets[0].data) == (
+        ["A=a=b", "B=no"],
+        "line\nñ".encode(),
+    )
+
+
+@pytest.mark.needs("sops")
+@pytest.mark.parametrize("name", ["a.yaml", "a.json"])
+@pytest.mark.parametrize(
+    "flags", [(), ("--encrypted-regex", "^b$"), ("--encrypted-regex", "^b$", "--mac-only-encrypted")]
+)
+def test_values_come_back_and_a_changed_file_or_another_key_is_refused(tmp_path: Path, name, flags):
+    values = {"z": [1, 2.5, True, None, "", "22:22"], "b": {"c": ["x\ny", {"d": False, "e": 7}]}, "f_unencrypted": "g"}
+    (tmp_path / ".sops.yaml").write_text(
+        f"creation_rules: [{{mac_only_encrypted: {len(flags) == 3}}}]".replace("True", "true")
+    )
+    data = encrypted(tmp_path, name, json.dumps(values), *flags[:2]).encode()
+    assert YAML(typ="safe").load(decrypted(data, name, str(KEY).encode()).replace(b"\t", b" ")) == values
+    with pytest.raises(ValueError, match="not encrypted for a key"):
+        decrypted(data, name, str(pyrage.x25519.Identity.generate()).encode())
+    with pytest.raises(ValueError, match="changed after"):
+        decrypted(data.replace(b" c:", b" k:").replace(b'"c":', b'"k":'), name, str(KEY).encode())

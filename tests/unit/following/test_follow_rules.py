@@ -1,0 +1,49 @@
+"""What a stack may follow, and what becomes of its runs."""
+
+import pytest
+
+from flota.manager.controllers.following import decisions
+from flota.manager.controllers.following.decisions import Step
+from flota.specs.errors import SpecError
+from flota.specs.rules.following import check_follow
+from flota.v1.following_pb2 import FollowSpec, FollowStatus
+from flota.v1.stack_pb2 import StackRun
+
+
+def spec(**fields) -> FollowSpec:
+    return FollowSpec(**{"url": "https://git.test/a.git", "branch": "main", "paths": ["compose.yml"]} | fields)
+
+
+@pytest.mark.parametrize("url", ["git@git.test:a/b.git", "ssh://git@git.test:2222/a", "git://10.0.0.1/a"])
+def test_the_usual_addresses_are_taken(url):
+    check_follow(spec(url=url, git_secret="key", branch="release/1.2", paths=["./deploy/compose.yml"]))
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        *(("url", url) for url in ("/srv/a.git", "file:///srv/a", "ext::sh", "-oX:y", "ssh://-oX/y", "git@git.test:a")),
+        ("url", "https://me:sesame@git.test/a"),
+        *(("branch", branch) for branch in ("", "-x", "a*", "a:b", "a..b")),
+        *(("paths", [path]) for path in ("/etc/passwd", "a/../../b", "")),
+    ],
+)
+def test_what_could_lead_elsewhere_is_refused(field, value):
+    with pytest.raises(SpecError) as refused:
+        check_follow(spec(**{field: value}))
+    assert "sesame" not in str(refused.value)
+
+
+def test_a_leader_that_fails_before_a_run_is_accepted_loses_nothing():
+    deploy = FollowStatus(commit="a", revision=1, run=FollowStatus.Run(id="r", commit="b", revision=1))
+    again = decisions.concluded(deploy, None, 0, "back")
+    assert (decisions.decide(again, None, False), decisions.is_to_deploy(again, "b")) == (Step.LOOK, True)
+    failed = decisions.concluded(deploy, StackRun(failure="it crashed"), 2, "back")
+    assert (decisions.decide(failed, None, True), failed.run.revision) == (Step.ROLL_BACK, 1)
+    back = decisions.concluded(failed, StackRun(), 3, "again")
+    assert (back.commit, back.revision, back.run.id, decisions.is_to_deploy(back, "b")) == ("a", 3, "", False)
+
+
+def test_what_somebody_else_has_deployed_is_not_rolled_back():
+    deploy = FollowStatus(run=FollowStatus.Run(id="r", commit="b", revision=1))
+    assert not decisions.concluded(deploy, StackRun(failure="ann took over"), 2, "").run.id
