@@ -698,6 +698,7 @@ class Service(_message.Message):
     CERTIFICATE_TROUBLES_FIELD_NUMBER: _builtins.int
     GATE_FIELD_NUMBER: _builtins.int
     SCALE_FIELD_NUMBER: _builtins.int
+    FOLLOWED_IMAGE_FIELD_NUMBER: _builtins.int
     ASLEEP_SINCE_FIELD_NUMBER: _builtins.int
     NAME_LIMITS_FIELD_NUMBER: _builtins.int
     REPEATED_SPEC_VERSION_FIELD_NUMBER: _builtins.int
@@ -752,6 +753,8 @@ class Service(_message.Message):
     @_builtins.property
     def scale(self) -> _releases_pb2.ScaleStatus: ...
     @_builtins.property
+    def followed_image(self) -> _releases_pb2.FollowedImage: ...
+    @_builtins.property
     def asleep_since(self) -> _timestamp_pb2.Timestamp:
         """It sleeps (sleep_after) since then: no task runs until a request comes, or its spec changes."""
 
@@ -785,14 +788,15 @@ class Service(_message.Message):
         certificate_troubles: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         gate: _releases_pb2.Gate | None = ...,
         scale: _releases_pb2.ScaleStatus | None = ...,
+        followed_image: _releases_pb2.FollowedImage | None = ...,
         asleep_since: _timestamp_pb2.Timestamp | None = ...,
         name_limits: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         repeated_spec_version: _types_pb2.Version | None = ...,
         as_given: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["asleep_since", b"asleep_since", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "job_status", b"job_status", "meta", b"meta", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "gate", b"gate", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_given", b"as_given", "asleep_since", b"asleep_since", "certificate_troubles", b"certificate_troubles", "decisions", b"decisions", "endpoint", b"endpoint", "followed_image", b"followed_image", "gate", b"gate", "id", b"id", "job_status", b"job_status", "meta", b"meta", "name_limits", b"name_limits", "previous_spec", b"previous_spec", "previous_spec_version", b"previous_spec_version", "rebalance_asked", b"rebalance_asked", "repeated_spec_version", b"repeated_spec_version", "scale", b"scale", "schedule_status", b"schedule_status", "slot_addresses", b"slot_addresses", "spec", b"spec", "spec_version", b"spec_version", "update_status", b"update_status", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
