@@ -205,7 +205,7 @@ def _places(name: str, service: Service, writers: list[str], tables: ReadTables)
                 task := last_run(name, writer, tables)
             ):
                 return _hostnames(filter(None, [tables.nodes.get(task.node_id)]))
-    if home is not None and not is_void(home, tables):
+    if home is not None and (not is_missing(home, tables) or _is_insured(home, tables)):
         return {home.node_id: home.hostname}
     if holders := tables.nodes.by("volume", name):
         return _hostnames(holders)
@@ -247,7 +247,7 @@ def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
         home = _home_for(name, service, tables)
         if home is not None and _is_irreplaceable(home, rule, tables) and is_missing(home, tables):
             if rule != OnLoss.ON_LOSS_EMPTY:
-                found.append(Binding(name, (), (home.hostname,), obstacle=_lost_in_words(home)))
+                found.append(Binding(name, (), (home.hostname,), obstacle=_lost_in_words(home, tables)))
             continue
         if rule == OnLoss.ON_LOSS_EMPTY:
             places = {id: places[id] for id in places if _may_take(task, tables.nodes.get(id))}
@@ -264,9 +264,11 @@ def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTa
     return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
 
 
-def _lost_in_words(home: VolumeHome) -> str:
+def _lost_in_words(home: VolumeHome, tables: ReadTables) -> str:
     if home.copies:
         return f"that node has lost it; `flota volume promote {home.name}` goes on from a copy"
+    if others := sorted(_hostnames(tables.nodes.by("volume", home.name)).values()):
+        return f"that node has lost it; on-loss=empty takes that of {' or '.join(others)}, which may be older"
     return (
         "that node has lost it; mount its disk, restore a backup, "
         f"or start empty with `flota volume create --node {home.hostname} {home.name}`"

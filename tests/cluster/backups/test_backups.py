@@ -120,6 +120,7 @@ def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], 
     assert described(data_of(other, "by-s3")) == described(data)
 
 
+@pytest.mark.soak
 def test_a_schedule_runs_commands_keeps_some_and_reports_failures(lab: Lab, tmp_path: Path) -> None:
     m1, w1, share = lab.nodes["m1"], lab.nodes["w1"], tmp_path / "share"
     target(m1, "nas", str(share))

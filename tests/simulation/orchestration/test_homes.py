@@ -280,6 +280,22 @@ async def test_a_home_that_returns_without_its_volume_is_waited_for(world: Weath
     assert [list(program.task.existing_volumes) for program in world.programs(db)] == [["data"]]
 
 
+@story(3)
+async def test_another_nodes_directory_replaces_a_lost_volume_only_on_request(world: Weather) -> None:
+    await set_swarm(world)
+    db = await world.deploy(database(world, "db"))
+    [home] = machines(world, db)
+    other = next(machine for machine in world.machines if machine is not home)
+    for machine in (home, other):
+        await report(world, machine)
+    await asyncio.sleep(1)
+    await lose(world, home)
+    await update(world, db)
+    assert "on-loss=empty takes that of" in errors(world, db)
+    await update(world, db, lambda spec: setattr(spec.task.container.mounts[0], "volume_on_loss", EMPTY))
+    assert machines(world, db) == [other]
+
+
 @pytest.mark.parametrize("how", ["service", "mount"])
 @story(2)
 async def test_a_volume_that_was_removed_on_purpose_is_made_anew(world: Weather, how: str) -> None:

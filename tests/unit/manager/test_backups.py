@@ -174,7 +174,7 @@ async def test_slots_of_a_global_service_and_slots_that_have_failed_are_backed_u
     await swarm.create("part-{{.Task.Slot}}", replicas=2)
     [service] = map(copy.deepcopy, swarm.store.services)
     for slot, desired in ((1, TaskState.TASK_STATE_RUNNING), (2, TaskState.TASK_STATE_SHUTDOWN)):
-        task = Task(id=f"t{slot}", service_id=service.id, slot=slot, desired_state=desired)
+        task = Task(id=f"t{slot}", service_id=service.id, slot=slot, node_id=node.id, desired_state=desired)
         await swarm.store.update(lambda tx, task=task: tx.create(task))
     assert [one.volume for one in planned(swarm.store).values()] == names[:2]
     getattr(service.spec, "global").SetInParent()

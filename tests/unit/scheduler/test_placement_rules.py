@@ -65,7 +65,7 @@ class Cluster:
 def test_the_filters_are_swarms_in_its_order_with_affinity_before_volumes_and_our_own_last() -> None:
     assert [one.name for one in FILTERS] == [
         "ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity", "volumes",
-        "network devices", "steady",
+        "release", "network devices", "steady",
     ]  # fmt: skip
 
 
