@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from flota.cli.filters import Filters
-from flota.v1.task_states import slot_name
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Task
@@ -22,7 +21,7 @@ def check_states(wanted: Filters) -> None:
 
 def passes(task: Task, wanted: Filters, nodes: Mapping[str, str]) -> bool:
     """Whether a task matches the filters; `nodes` maps ids to hostnames."""
-    from flota.v1.task_states import short_name
+    from flota.v1.task_states import short_name, slot_name
 
     name = f"{task.service_annotations.name}.{slot_name(task.slot) or task.node_id}"
     return (

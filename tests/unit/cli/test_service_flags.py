@@ -221,6 +221,18 @@ CREATE: list[tuple[str, str]] = [
         "--update-deadline 90s --rollback-deadline 0",
         "update { parallelism: 1 deadline { seconds: 90 } } rollback { parallelism: 1 deadline {} }",
     ),
+    ("--release-command migrate --release-timeout 1m", 'release { command: "migrate" timeout { seconds: 60 } }'),
+    (
+        "--canary 10%:2m,50% --canary-min-requests 7 --canary-too-few rollback --canary-max-errors 2% "
+        "--canary-max-latency 3",
+        "canary { steps { percent: 10 duration { seconds: 120 } } steps { percent: 50 } min_requests: 7 "
+        "too_few: TOO_FEW_ROLLBACK max_errors: 2 max_latency: 3 }",
+    ),
+    (
+        "--replicas-min 2 --replicas-max 9 --target-cpu 70% --target-requests 100 --scale-down-after 1m",
+        "autoscale { min_replicas: 2 max_replicas: 9 target_cpu: 70 target_requests: 100 down_after { seconds: 60 } }",
+    ),
+    ("--follow-image --follow-image-every 1m", "follow_image { every { seconds: 60 } }"),
     ("--entrypoint /bin/sh", in_container('command: "/bin/sh"')),
 ]
 
