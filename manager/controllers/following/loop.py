@@ -3,8 +3,7 @@
 import asyncio
 from collections.abc import Iterable, Iterator
 
-from prometheus_client.core import GaugeMetricFamily
-from prometheus_client.metrics_core import Metric
+from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import REGISTRY, Collector
 
 from flota.base.background import TaskGroup

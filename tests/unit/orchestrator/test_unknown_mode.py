@@ -21,8 +21,8 @@ async def test_its_tasks_stay_and_its_spec_cannot_be_changed() -> None:
     service = Service(id="s")
     service.spec.annotations.name = "web"
     service.spec.task.container.image = "busybox"
-    # Field 80, two bytes: a mode of tomorrow.
-    service.spec.MergeFromString(bytes([0x82, 0x05, 2, 8, 5]))
+    # Field 2000, two bytes: a mode of tomorrow.
+    service.spec.MergeFromString(bytes([0x82, 0x7D, 2, 8, 5]))
 
     def fill(tx: Transaction) -> None:
         tx.create(service)
