@@ -1,7 +1,8 @@
 """Keeps a second copy of each image that services need and no registry has, so that the loss of a node loses none.
 
 The copy goes to a manager, or else to a worker that the constraints of a service with that image allow: other workers
-must not learn what is in it. Nodes keep needed images by themselves (needed_images.py), so nothing is stored here.
+must not learn what is in it. Nodes keep needed images by themselves (needed_images.py). If no node can
+take the copy, the service says so (only_copies.py).
 """
 
 import asyncio
@@ -15,6 +16,7 @@ import structlog
 from flota.base.background import TaskGroup
 from flota.manager.dispatcher.image_holders import ImageHolders
 from flota.manager.dispatcher.needed_images import NeededImages, Use
+from flota.manager.dispatcher.only_copies import OnlyCopies
 from flota.manager.store import Store
 from flota.rpc.errors import FlotaError
 from flota.specs.constraints import node_fits
@@ -39,10 +41,11 @@ Keep = Callable[[str, KeepImageRequest], Awaitable[object]]
 
 @dataclass
 class _Wanted:
-    """An image that needs a second copy: what a service calls it, and the constraints of each spec that has it."""
+    """An image that needs a second copy: what the copy is called, and the specs' constraints and names for it."""
 
     reference: str
     constraints: set[tuple[str, ...]] = field(default_factory=set)
+    names: set[str] = field(default_factory=set)
 
 
 class ImageKeeper:
@@ -62,20 +65,21 @@ class ImageKeeper:
         self._failed: dict[tuple[str, str], float] = {}
         # Copies that each node was asked for, to spread them.
         self._asked: Counter[str] = Counter()
-        # Images for which the log says that no node can take them.
+        # Images for which no node was found, until they have their second copy.
         self._reported: set[str] = set()
+        self._only_copies = OnlyCopies(store)
 
     async def run(self) -> None:
         """Runs until cancelled."""
         await asyncio.sleep(_REPORTED_AFTER)
         async with TaskGroup() as group:
             while True:
-                if (holders := self._holders()) is not None and len(self._store.nodes) > 1:
+                if (holders := self._holders()) is not None:
                     await self._round(holders, group)
                 await asyncio.sleep(_PERIOD)
 
     async def _round(self, holders: ImageHolders, group: TaskGroup) -> None:
-        alone = holders.only_copies(self._is_alive)
+        alone = holders.only_copies(self._is_alive) if len(self._store.nodes) > 1 else {}
         wanted = await self._wanted(holders, alone) if alone else {}
         now = asyncio.get_running_loop().time()
         self._failed = {key: until for key, until in self._failed.items() if until > now}
@@ -83,7 +87,7 @@ class ImageKeeper:
         for image_id, one in wanted.items():
             holder = self._store.nodes.get(alone[image_id])
             if len(holders.keeping) >= _AT_ONCE:
-                return
+                break
             if image_id in self._copying or holder is None or not _is_ready(holder):
                 continue
             if (node := self._choose(holders, holder, image_id, one)) is not None:
@@ -91,6 +95,10 @@ class ImageKeeper:
                 self._asked[node.id] += 1
                 holders.keeping[node.id] = image_id
                 group.create_task(self._copy(holders, node, image_id, one.reference), name=f"copy {image_id}")
+        nodes = {image_id: self._store.nodes.get(alone[image_id]) for image_id in self._reported}
+        await self._only_copies.store(
+            {name: node.description.hostname for one, node in nodes.items() if node for name in wanted[one].names}
+        )
 
     async def _wanted(self, holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:
         # Most such images are needed by nobody, and stay for long: the specs are read only after a change.
@@ -157,6 +165,7 @@ def _among(uses: Iterable[Use], holders: ImageHolders, alone: Mapping[str, str])
                 if image_id in alone:
                     one = wanted.setdefault(image_id, _Wanted(use.image))
                     one.constraints.add(use.constraints)
+                    one.names.add(use.image)
                     # The copy is found by its id anyway, by a tag only if it gets that.
                     one.reference = one.reference if name.digest else use.image
     return wanted

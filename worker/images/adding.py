@@ -79,7 +79,8 @@ class Adding:
             tags=frozenset(str(name) for name in image.names if not name.digest),
             digests=frozenset(f"{name.name}@{digest}" for name in image.names for digest in image.digests),
             manifest=image.digests[-1] if image.manifest else "",
-            index=image.digests[0] if image.index else "",
+            index=image.digests[0] if image.indexes else "",
+            inner_indexes=image.digests[1 : len(image.indexes)],
         )
         async with self._layers.provided(image) as layers, self._index.changing:
             record = replace(record, layers=tuple(layers))

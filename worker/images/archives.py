@@ -23,7 +23,8 @@ _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 _LARGEST_DOCUMENT = 16 << 20
 _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 _MANY = ("application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json")
-_DEEPEST = 4
+# Indexes within each other.
+DEEPEST = 4
 
 
 @dataclass(frozen=True)
@@ -37,8 +38,8 @@ class FoundImage:
     # Digests of the indexes and manifests that lead to it, its own manifest's last; and that manifest.
     digests: tuple[str, ...] = ()
     manifest: bytes = b""
-    # The index it was chosen from, if any: proves the first of the digests.
-    index: bytes = b""
+    # The indexes it was chosen from, outermost first: they prove the other digests.
+    indexes: tuple[bytes, ...] = ()
     # The layers that are still being fetched, by number: they can be opened when they are verified.
     arriving: Mapping[int, ArrivingLayer] = field(default_factory=dict)
 
@@ -129,7 +130,7 @@ class _Layout:
         digests = (*digests, digest)
         manifest = Manifest(data, digest)
         if manifest.is_index:
-            if depth == _DEEPEST:
+            if depth == DEEPEST:
                 raise BadImage("indexes within indexes, without end")
             return self._image(self._choose(manifest.images(), ()), digests, depth + 1)
         configuration = self._blob(manifest.config)
@@ -160,6 +161,11 @@ def choose(descriptors: Sequence[Mapping[str, Any]], platform: MachinePlatform, 
         there = sorted({_platform_name(one) for one in descriptors})
         raise BadImage(f"{name} is not for this machine ({platform}) but for {', '.join(there) or 'none'}")
     return best[1]
+
+
+def is_open_index(descriptor: Mapping[str, Any]) -> bool:
+    """Whether an index's entry is another index, which alone says what platforms it is for."""
+    return descriptor.get("mediaType") in _MANY and not descriptor.get("platform")
 
 
 def checked_document(contents: Contents, name: str, digest: str) -> bytes:

@@ -55,6 +55,8 @@ class ImageRecord:
     manifest: str = ""
     # Digest of the index that it was last chosen from, if there was one and it is stored.
     index: str = ""
+    # Digests of the indexes between that one and the manifest, outermost first.
+    inner_indexes: tuple[str, ...] = ()
     # Chain ids, lowest first.
     layers: tuple[str, ...] = ()
     # It was removed while a task used it: it is deleted with that task.
@@ -69,6 +71,11 @@ class ImageRecord:
     built: float = 0.0
     # Fields that another release has written.
     rest: Mapping[str, Any] = field(default_factory=dict, hash=False)
+
+    @property
+    def manifests(self) -> list[str]:
+        """Digests of the stored indexes that lead to the image, outermost first, and of its manifest."""
+        return [one for one in (self.index, *self.inner_indexes, self.manifest) if one]
 
     def is_from_registry(self, image_id: str) -> bool:
         """Whether it was pulled or pushed. An image from another node has its id in place of a registry's digest."""
@@ -114,6 +121,7 @@ class Index:
                     digests=frozenset(one["digests"]),
                     manifest=one["manifest"],
                     index=one.get("index", ""),
+                    inner_indexes=tuple(one.get("inner_indexes", ())),
                     layers=tuple(one["layers"]),
                     removed=one["removed"],
                     pulled=one.get("pulled", False),
@@ -174,6 +182,7 @@ class Index:
             digests=known.digests | image.digests,
             manifest=image.manifest or known.manifest,
             index=image.index or known.index,
+            inner_indexes=image.inner_indexes if image.index else known.inner_indexes,
             layers=image.layers,
             removed=False,
             replaced=False,
@@ -216,7 +225,7 @@ class Index:
 
     def blobs(self) -> set[str]:
         """Digests of all manifests and configurations."""
-        described = {digest for one in self.images.values() for digest in (one.manifest, one.index) if digest}
+        described = {digest for one in self.images.values() for digest in one.manifests}
         return {*self.images, *described}
 
 

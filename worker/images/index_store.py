@@ -157,8 +157,8 @@ class IndexStore:
             self._blobs.put(image.id, image.configuration)
             if image.manifest:
                 self._blobs.put(image.digests[-1], image.manifest)
-            if image.index:
-                self._blobs.put(image.digests[0], image.index)
+            for digest, data in zip(image.digests, image.indexes, strict=False):
+                self._blobs.put(digest, data)
         index.write(self._path)
         if image is None:
             self._blobs.keep_only(index.blobs())

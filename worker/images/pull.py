@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from flota.base.background import cancel
 from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
-from flota.worker.images.archives import Manifest, choose, descriptor_digest, digest_of, made
+from flota.worker.images.archives import digest_of, made
 from flota.worker.images.compression import Readable
 from flota.worker.images.config import ImageConfig
 from flota.worker.images.errors import BadImage
@@ -25,11 +25,11 @@ from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.progress import Progress, Report
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.registry.partial_blobs import PartialBlobs
+from flota.worker.images.resolving import manifests_of
 from flota.worker.images.transfer import Store, Transfers
 
 if TYPE_CHECKING:
     from flota.worker.images.nodes.fetching import OtherNodes
-    from flota.worker.images.registry.repository import Repository
 
 _Work = Callable[[Report], Coroutine[Any, Any, str]]
 # The image's name, the credentials or its id, and the platform.
@@ -132,13 +132,18 @@ class Puller:
             name = replace(name, tag="")
         async with self._registries.repository(name, auth) as repository:
             report(Progress(f"Pulling from {name.familiar_name}"))
-            manifest, digests, index = await self._manifest(repository, name, platform)
+            chain = await manifests_of(repository, name, platform)
+            if platform != self._platform:
+                # An index's digest must lead to the image for this machine, so one for another does not get it.
+                del chain[:-1]
+            manifest, digests = chain[-1], tuple(one.digest for one in chain)
             configuration = await repository.configuration(manifest.config)
             if digest_of(configuration) != manifest.config:
                 raise BadImage(f"{name.familiar} is damaged: its configuration's digest is {digest_of(configuration)}")
             blobs = list(zip(manifest.layers, manifest.sizes, strict=True))
             image = made(configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest.data)
-            image_id = await self.transfers.complete(repository, replace(image, index=index), blobs, report)
+            image = replace(image, indexes=tuple(one.data for one in chain[:-1]))
+            image_id = await self.transfers.complete(repository, image, blobs, report)
             report(Progress(f"Digest: {digests[0]}"))
             return image_id
 
@@ -163,29 +168,8 @@ class Puller:
             digests = tuple(map(digest_of, there.manifests)) or ((image_id,) if name.digest else ())
             manifest = there.manifests[-1] if there.manifests else b""
             image = made(there.configuration, [_absent] * len(blobs), names=(name,), digests=digests, manifest=manifest)
-            index = there.manifests[0] if len(there.manifests) > 1 else b""
-            return await self.transfers.complete(source, replace(image, index=index), blobs, report)
-
-    async def _manifest(
-        self, repository: "Repository", name: ImageReference, platform: MachinePlatform
-    ) -> tuple[Manifest, tuple[str, ...], bytes]:
-        """The image's manifest, the digests it is known by, and the index if it was chosen from one."""
-        manifest = await self._checked(repository, name)
-        if not manifest.is_index:
-            return manifest, (manifest.digest,), b""
-        chosen = descriptor_digest(choose(manifest.images(), platform, name.familiar))
-        image = await self._checked(repository, replace(name, tag="", digest=chosen))
-        # The index's digest must lead to the image for this machine, so one for another platform does not get it.
-        if platform != self._platform:
-            return image, (image.digest,), b""
-        return image, (manifest.digest, image.digest), manifest.data
-
-    async def _checked(self, repository: "Repository", name: ImageReference) -> Manifest:
-        data = await repository.manifest(name)
-        digest = digest_of(data)
-        if name.digest and digest != name.digest:
-            raise BadImage(f"{name.familiar} is damaged: the digest of what the registry has is {digest}")
-        return Manifest(data, digest)
+            image = replace(image, indexes=tuple(there.manifests[:-1]))
+            return await self.transfers.complete(source, image, blobs, report)
 
 
 def _absent() -> Readable:

@@ -21,6 +21,7 @@ from flota.worker.images.errors import ImageNotFound, RateLimited, RegistryUnrea
 from flota.worker.images.index_store import IndexStore
 from flota.worker.images.nodes.serving import unregistered_tags
 from flota.worker.images.platforms import MachinePlatform
+from flota.worker.images.reachability import Reachability
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.registry.configuration import HUB
 from flota.worker.images.resolving import current_digest, current_id, resolve, resolved
@@ -75,12 +76,17 @@ class PullPolicy:
         self._sources = sources
         self._platform = platform
         self._space = space
+        self._reachability = Reachability(registries.takes_connections)
         self._refreshes: WeakValueDictionary[tuple[str, str], _Refresh] = WeakValueDictionary()
         # What tags led to when they were last resolved, the oldest first.
         self._resolved: dict[ImageReference, ResolveImageResponse] = {}
         # Registries that could not be reached: until when they are not asked, and why. By host and limit: a name that
         # was given by hand fails where a mirror has the others.
         self._unreachable: dict[tuple[str, float], tuple[float, str]] = {}
+
+    async def stop(self) -> None:
+        """End what runs in the background."""
+        await self._reachability.stop()
 
     async def provide(self, reference: str, credentials: Credentials) -> StoredImage:
         """This node's image, or if it has none, another node's or the registry's.
@@ -106,7 +112,7 @@ class PullPolicy:
         if name is None or name.digest:
             return ""
         limit = REGISTRY_LIMIT if self._own(name) else _REFRESH_LIMIT
-        auth = "" if self._why_unreachable(name, limit) else await credentials()
+        auth = "" if await self._why_unreachable(name, limit) else await credentials()
         last = self._refreshes.setdefault((str(name), auth), _Refresh())
         wanted = last.begun + 1
         async with last.turn:
@@ -200,7 +206,7 @@ class PullPolicy:
 
     async def _ask(self, name: ImageReference, limit: float, question: Callable[[], Awaitable[T]]) -> T:
         """Ask a registry that this node can do without. Raises RegistryUnreachable, and what `question` raises."""
-        if why := self._why_unreachable(name, limit):
+        if why := await self._why_unreachable(name, limit):
             raise RegistryUnreachable(why)
         now = asyncio.get_running_loop().time
         began = now()
@@ -211,14 +217,25 @@ class PullPolicy:
             why = f"registry {name.host} did not answer within {limit:g} s"
         except RegistryUnreachable as error:
             why = str(error)
+        self._reachability.doubt(name)
         pause = min(_SHORTEST_PAUSE + _PAUSE_FACTOR * (now() - began), _LONGEST_PAUSE)
-        self._unreachable = {key: one for key, one in self._unreachable.items() if one[0] > now()}
-        self._unreachable[name.host, limit] = now() + pause, why
-        raise RegistryUnreachable(why)
+        raise RegistryUnreachable(self._pause(name, limit, pause, why))
 
-    def _why_unreachable(self, name: ImageReference, limit: float) -> str:
+    def _pause(self, name: ImageReference, limit: float, seconds: float, why: str) -> str:
+        """Do not ask the registry for a while; returns `why`."""
+        now = asyncio.get_running_loop().time()
+        self._unreachable = {key: one for key, one in self._unreachable.items() if one[0] > now}
+        self._unreachable[name.host, limit] = now + seconds, why
+        return why
+
+    async def _why_unreachable(self, name: ImageReference, limit: float) -> str:
         until, why = self._unreachable.get((name.host, limit), (0.0, ""))
-        return why if until > asyncio.get_running_loop().time() else ""
+        if until > asyncio.get_running_loop().time():
+            return why
+        # An image that came from the registry is worth the wait.
+        if limit == REGISTRY_LIMIT and not await self._reachability.is_reachable(name):
+            return self._pause(name, limit, _SHORTEST_PAUSE, f"registry {name.host} cannot be reached")
+        return ""
 
     async def _fetch(self, reference: str, auth: str) -> StoredImage:
         await self._space.make_room()

@@ -2,34 +2,38 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.types_pb2 import Platform
-from flota.worker.images.archives import Manifest, choose, descriptor_digest, digest_of
+from flota.worker.images.archives import DEEPEST, Manifest, choose, descriptor_digest, digest_of, is_open_index
 from flota.worker.images.errors import BadImage
 from flota.worker.images.json_documents import from_json
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.registry.client import Registries
 from flota.worker.images.saving import CONFIG
 
+if TYPE_CHECKING:
+    from flota.worker.images.registry.repository import Repository
+
 _MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 _INDEX = "application/vnd.oci.image.index.v1+json"
 # The platform that builders give to attestations, which are not images.
 _UNKNOWN = "unknown"
+_MOST_INDEXES = 32
+
+# An entry of an index, and the indexes that lead to it.
+_Entry = tuple[Mapping[str, Any], list[Manifest]]
 
 
 async def resolve(registries: Registries, name: ImageReference, auth: str) -> ResolveImageResponse:
     """Ask the registry. Raises ImageNotFound, BadImage, InvalidArgument (auth), PullRefused, RegistryUnavailable."""
-    asked = replace(name, tag="") if name.digest else name
     async with registries.repository(name, auth) as repository:
-        data = await repository.manifest(asked)
-        manifest = Manifest(data, digest_of(data))
-        if name.digest and manifest.digest != name.digest:
-            raise BadImage(f"{name.familiar} is damaged: the digest of what the registry has is {manifest.digest}")
+        manifest = await _checked(repository, name)
+        data = manifest.data
         if manifest.is_index:
-            platforms = _platforms(one.get("platform") for one in manifest.images())
+            platforms = _platforms(one.get("platform") for one, _ in await _entries(repository, name, [manifest]))
         else:
             configuration = await repository.configuration(manifest.config)
             if digest_of(configuration) != manifest.config:
@@ -48,15 +52,55 @@ async def current_digest(registries: Registries, name: ImageReference, auth: str
 async def current_id(registries: Registries, name: ImageReference, auth: str, platform: MachinePlatform) -> str:
     """The id of the registry's image for `platform`; empty if the tag has only others. Raises like `resolve`."""
     async with registries.repository(name, auth) as repository:
-        data = await repository.manifest(name)
-        manifest = Manifest(data, digest_of(data))
         try:
-            if manifest.is_index:
-                chosen = descriptor_digest(choose(manifest.images(), platform, name.familiar))
-                manifest = Manifest(await repository.manifest(replace(name, tag="", digest=chosen)), chosen)
-            return manifest.config
+            return (await manifests_of(repository, name, platform))[-1].config
         except BadImage:
             return ""
+
+
+async def manifests_of(repository: "Repository", name: ImageReference, platform: MachinePlatform) -> list[Manifest]:
+    """The indexes that lead from a name to its image for `platform`, outermost first, and the image's manifest.
+
+    Raises like `resolve`.
+    """
+    chain = [await _checked(repository, name)]
+    while chain[-1].is_index:
+        entries = await _entries(repository, name, chain)
+        chosen = choose([entry for entry, _ in entries], platform, name.familiar)
+        way = next(way for entry, way in entries if entry is chosen)
+        chain = [*way, await _named(repository, name, chosen)]
+    return chain
+
+
+async def _entries(repository: "Repository", name: ImageReference, chain: list[Manifest]) -> list[_Entry]:
+    """The entries of the last index in `chain`; those that are indexes without a platform are replaced by theirs."""
+    found: list[_Entry] = []
+    waiting, opened = [chain], 0
+    while waiting:
+        way = waiting.pop(0)
+        if len(way) > DEEPEST:
+            raise BadImage(f"{name.familiar} has more than {DEEPEST} indexes within each other")
+        for entry in way[-1].images():
+            if not is_open_index(entry):
+                found.append((entry, way))
+            elif (opened := opened + 1) > _MOST_INDEXES:
+                raise BadImage(f"{name.familiar} has more than {_MOST_INDEXES} indexes without a platform")
+            else:
+                waiting.append([*way, await _named(repository, name, entry)])
+    return found
+
+
+async def _named(repository: "Repository", name: ImageReference, entry: Mapping[str, Any]) -> Manifest:
+    return await _checked(repository, replace(name, digest=descriptor_digest(entry)))
+
+
+async def _checked(repository: "Repository", name: ImageReference) -> Manifest:
+    # The digest alone identifies the image; a tag beside it has no effect.
+    data = await repository.manifest(replace(name, tag="") if name.digest else name)
+    digest = digest_of(data)
+    if name.digest and digest != name.digest:
+        raise BadImage(f"{name.familiar} is damaged: the digest of what the registry has is {digest}")
+    return Manifest(data, digest)
 
 
 def resolved(image_id: str, configuration: bytes) -> ResolveImageResponse:

@@ -53,7 +53,10 @@ class Sources:
             return copied
         try:
             return await self.pull(reference, auth)
-        except (RegistryUnavailable, PullRefused) as error:
+        except (RegistryUnavailable, PullRefused, ImageNotFound) as error:
+            if isinstance(error, ImageNotFound) and not parse_name(reference).digest:
+                # Only a digest says which image was meant; registries delete those that have lost their tag.
+                raise
             if isinstance(error, RegistryBlocked) or (isinstance(error, PullRefused) and not auth):
                 # No credentials have expired.
                 raise

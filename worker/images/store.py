@@ -119,6 +119,7 @@ class ImageStore:
         if self._collecting is not None:
             self._collecting.cancel()
             await asyncio.wait([self._collecting])
+        await self._policy.stop()
         await self._puller.stop()
         await self._registries.stop()
         await self._layers.stop()

@@ -89,7 +89,7 @@ class Transfers:
             stack.enter_context(self.offers.offering(name, layers))
             relay = None
             if self.nodes is not None:
-                manifests = [one for one in (image.index, image.manifest) if one and name.digest]
+                manifests = [one for one in (*image.indexes, image.manifest) if one and name.digest]
                 relay = Relay(self.nodes, origin, self._partial_blobs, str(name), image.id, manifests)
                 await stack.enter_async_context(aclosing(relay))
             try:

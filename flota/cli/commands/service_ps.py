@@ -50,6 +50,7 @@ async def ps(
     from flota.cli.output.tasks import hostnames, nothing_listens, print_tasks
     from flota.client.summaries import display_name
     from flota.specs.service_tasks import given_up
+    from flota.specs.task_images import only_copy_warnings
     from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
 
     found, failures = await lookup.each(session, lookup.service, services)
@@ -65,6 +66,8 @@ async def ps(
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve, why, lost)
         for host, trouble in sorted({each for service in found for each in service.certificate_troubles.items()}):
             click.echo(f"no certificate for {host}: {trouble}", err=True)
+        for warning in (line for service in found for line in only_copy_warnings(service)):
+            click.echo(warning, err=True)
         if routed := {service.spec.annotations.name for service in found if service.spec.routes}:
             from flota.cli.output import routes
 

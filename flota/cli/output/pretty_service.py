@@ -72,6 +72,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
             lines.field(title_of(route), f"port {route.port or 80}", 1)
     for host, trouble in sorted(service.certificate_troubles.items()):
         lines.field(f"No Certificate for {host}", trouble)
+    for image, node in sorted(service.only_copies.items()):
+        lines.field("Only Copy", f"{image} on {node}")
     if spec.HasField("lost_after"):
         lines.field("Lost After", lost_after_text(spec.lost_after))
     if spec.rebalance:

@@ -24,6 +24,7 @@ from flota.specs.convergence import reason
 from flota.specs.following import short
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
+from flota.specs.task_images import only_copy_warnings
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState, UpdateStatus
@@ -199,6 +200,9 @@ async def copies_behind(store: Store, now: float) -> AsyncIterator[Condition]:
     async for home in each(store.volume_homes.by("copied", ANY_COPIED)):
         if home.copy_trouble:
             yield Condition(home.id, f"the copies of volume {home.name} are behind: {home.copy_trouble}")
+    async for service in watched_services(store):
+        if service.only_copies:
+            yield Condition(service.id, only_copy_warnings(service)[0])
 
 
 CHECKS: dict[str, Check] = {

@@ -19,7 +19,7 @@
 |   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
 |   | backup targets, and plans of backups |
 |   | moves of volumes
-|   | which nodes have fetched the images of an update
+|   | which nodes have fetched the images of an update; images that only one node has
 |   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
 |   | release commands, canaries and autoscaling |
 |   | release commands, canaries and autoscaling; stacks that follow a repository, services that follow an image |

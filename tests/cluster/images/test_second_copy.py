@@ -9,10 +9,13 @@ from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
 
-def test_an_image_outlives_the_node_that_built_it(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+def test_an_image_outlives_the_node_that_built_it(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch) -> None:
+    # Short names lead to each node's own loopback.
+    (tmp_path / "registries.conf").write_text('[[registry]]\nprefix = "docker.io"\nlocation = "127.0.0.1:1"\n')
+    monkeypatch.setenv("CONTAINERS_REGISTRIES_CONF", str(tmp_path / "registries.conf"))
     lab = make_lab(1, 2)
     m1, w1, w2 = (lab.nodes[name] for name in ("m1", "w1", "w2"))
 

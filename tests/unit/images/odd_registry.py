@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from tests.unit.images.making import MadeImage, sha256
+from tests.unit.images.making import INDEX, MadeImage, sha256
 
 LOGIN = "Basic " + base64.b64encode(b"user:secret").decode()
 AUTH = base64.urlsafe_b64encode(json.dumps({"username": "user", "password": "secret"}).encode()).decode()
@@ -50,6 +50,12 @@ class OddRegistry:
 
     def put(self, image: MadeImage, tag: str = "1") -> None:
         self._blobs |= {sha256(blob): blob for blob in image.blobs()} | {tag: image.manifest}
+
+    def put_index(self, entries: list[dict], tag: str = "") -> dict:
+        """An entry for it."""
+        data = json.dumps({"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}).encode()
+        self._blobs |= {sha256(data): data, tag: data} if tag else {sha256(data): data}
+        return {"mediaType": INDEX, "digest": sha256(data), "size": len(data)}
 
     def count(self, method: str, part: str) -> int:
         return sum(one == method and part in path for one, path, _ in self.requests)

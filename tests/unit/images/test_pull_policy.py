@@ -5,8 +5,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.images.making import MadeImage, docker_save, parts, tar
-from tests.unit.images.odd_registry import OddRegistry, odd_registry
+from flota.worker.images.errors import BadImage, ImageNotFound
+from flota.worker.images.registry.client import Registries
+from tests.unit.images.making import HERE, MadeImage, docker_save, parts, tar
+from tests.unit.images.odd_registry import AUTH, OddRegistry, odd_registry
 from tests.unit.images.test_other_nodes import Cluster, cluster  # noqa: F401
 
 pytestmark = pytest.mark.needs("root")
@@ -80,3 +82,56 @@ async def test_a_kept_copy_takes_no_tag_that_was_given_here(nodes) -> None:
     await two.load(parts(docker_save([(TWO, ["app"])])))
     await two.keep("app", ONE.id)
     assert (two.here("app"), two.here(f"app@{ONE.id}")) == (TWO.id, ONE.id)
+
+
+@pytest.mark.parametrize("says_platform", [False, True])
+async def test_indexes_within_indexes(nodes, registry: OddRegistry, says_platform: bool) -> None:
+    one, two = nodes
+    images = [MadeImage(TWO.layers, architecture="s390x"), ONE]
+    entries = [image.descriptor(platform=True) for image in images]
+    inner = [
+        registry.put_index([entry]) | ({"platform": entry["platform"]} if says_platform else {}) for entry in entries
+    ]
+    digest = registry.put_index(inner, "nested")["digest"]
+    name = f"{registry.address}/app:nested"
+    answer = await one.resolve(name)
+    assert (answer.digest, [each.architecture for each in answer.platforms]) == (digest, ["s390x", HERE.architecture])
+    assert (await one.provide(name)).id == one.here(f"{name}@{digest}") == ONE.id
+
+    registry.before = lambda request: request.refuse(403, "DENIED", "expired")
+    for known in (digest, ONE.digest):
+        assert (await two.provide(f"{name}@{known}", expired)).id == ONE.id
+        await two.remove(ONE.id, force=True)
+
+
+async def expired() -> str:
+    return AUTH
+
+
+async def test_indexes_without_end_are_refused(nodes, registry: OddRegistry) -> None:
+    entry = ONE.descriptor(platform=True)
+    for _ in range(5):
+        entry = registry.put_index([entry], "deep")
+    registry.put_index([registry.put_index([])] * 33, "wide")
+    for tag, said in (("deep", "more than 4 indexes within"), ("wide", "more than 32 indexes")):
+        with pytest.raises(BadImage, match=said):
+            await nodes[0].pull(f"{registry.address}/app:{tag}")
+
+
+async def test_a_digest_that_the_registry_has_deleted_comes_from_a_node(nodes, registry: OddRegistry) -> None:
+    one, two = nodes
+    name = f"{registry.address}/app:1"
+    await one.provide(name)
+    registry.before = lambda request: request.refuse(404, "MANIFEST_UNKNOWN", "gone")
+    with pytest.raises(ImageNotFound):
+        await two.provide(name)
+    assert (await two.provide(f"{name}@{ONE.digest}")).id == ONE.id
+
+
+async def test_a_loaded_image_sends_no_request_where_nothing_listens(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The HTTP client and the system's authorities are not loaded then."""
+    monkeypatch.delattr(Registries, "repository")
+    name = "127.0.0.1:1/app"
+    await nodes[0].load(parts(docker_save([(ONE, [name])])))
+    assert await nodes[0].refresh(name, lambda: pytest.fail("managers are asked for credentials")) == ""
+    assert "registry 127.0.0.1:1 cannot be reached" in (await nodes[0].resolve(name)).warning

@@ -142,8 +142,9 @@ class Source:
             # With its manifests, the copy of a pulled image is known as the registry's, and does not hide a newer one.
             by_tag = self._or_pulled and not self._reference.startswith("sha256:") and len(answer.manifests) > 0
             digest = self._reference if by_registry else digest_of(answer.manifests[0]) if by_tag else ""
-            if not digest:
-                del answer.manifests[:]
+            # The digest may be that of the manifest, where the other node has pulled it through an index.
+            digests = [digest_of(one) for one in answer.manifests]
+            del answer.manifests[: digests.index(digest) if digest in digests else None]
             if digest_of(answer.configuration) == self._id and (
                 not digest or _leads(answer.manifests, digest, self._id)
             ):

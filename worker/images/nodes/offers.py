@@ -8,10 +8,11 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from weakref import WeakValueDictionary
 
 from flota.v1.image_references import ImageReference
-from flota.worker.images.archives import Manifest, descriptor_digest, digest_of
+from flota.worker.images.archives import DEEPEST, Manifest, descriptor_digest, digest_of
 from flota.worker.images.arrival import ArrivingLayer
 from flota.worker.images.errors import BadImage
 
@@ -38,13 +39,13 @@ class Wanted:
 
 
 def proven_manifest(manifests: Sequence[bytes], digest: str) -> Manifest | None:
-    """The last of `manifests`, if a registry's digest is its own, or that of the first, an index that names it."""
-    if not manifests or digest_of(manifests[0]) != digest:
+    """The last of `manifests`, if the first has a registry's digest, and each is an index that names the next."""
+    if not 0 < len(manifests) <= DEEPEST + 1 or digest_of(manifests[0]) != digest:
         return None
     with suppress(BadImage):
-        first, last = (Manifest(data, digest_of(data)) for data in (manifests[0], manifests[-1]))
-        named = last.digest in map(descriptor_digest, first.images()) if first.is_index else last.digest == digest
-        return last if named and not last.is_index else None
+        chain = [Manifest(data, digest_of(data)) for data in manifests]
+        named = (one.is_index and then.digest in map(descriptor_digest, one.images()) for one, then in pairwise(chain))
+        return chain[-1] if all(named) and not chain[-1].is_index else None
     return None
 
 

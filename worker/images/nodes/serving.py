@@ -80,7 +80,7 @@ class SharedImages:
         for image_id, record in catalogue.index.images.items():
             if not record.removed and all(catalogue.index.layers[one].has_recipe for one in record.layers):
                 known = catalogue.describe(image_id)
-                digests = filter(None, (record.index, record.manifest)) if record.pulled else ()
+                digests = record.manifests if record.pulled else ()
                 tags = sorted(unregistered_tags(image_id, record))
                 held = HeldImage(id=image_id, tags=tags, platform=known.platform, digests=digests)
                 held.copied = record.is_copy(image_id)
@@ -99,7 +99,7 @@ class SharedImages:
         return GetHeldImageResponse(
             configuration=self._index.configuration(image_id),
             layer_sizes=[index.layers[one].tar_size for one in record.layers],
-            manifests=[self._index.manifest(one) for one in (record.index, record.manifest) if one and record.pulled],
+            manifests=[self._index.manifest(one) for one in record.manifests if record.pulled],
         )
 
     def has(self, image_id: str, diff_id: str) -> bool:

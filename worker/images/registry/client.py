@@ -13,6 +13,7 @@ from flota.worker.images.credentials import credentials, name_and_password
 from flota.worker.images.errors import PullRefused
 from flota.worker.images.registry.configuration import Configuration, Endpoint, SwarmRegistries, with_ranges
 from flota.worker.images.registry.failures import Failures
+from flota.worker.images.registry.reaching import takes_connections
 
 if TYPE_CHECKING:
     from flota.worker.images.registry.pushing import Destination
@@ -83,6 +84,11 @@ class Registries:
                     await made.check()
             except PullRefused as error:
                 raise PullRefused(f"registry {host} does not take these credentials: {error.said}") from None
+
+    async def takes_connections(self, name: ImageReference) -> bool:
+        """Whether the registry or one of its mirrors does. Raises PullRefused (it is blocked), Unavailable."""
+        async with self._registered():
+            return await takes_connections(await self._endpoints(name), self._threads)
 
     async def stop(self) -> None:
         """Requests in progress end with Unavailable."""

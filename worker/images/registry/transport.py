@@ -8,6 +8,7 @@ import asyncio
 import gzip
 import http.client
 import io
+import ssl
 import string
 import time
 import zlib
@@ -20,13 +21,14 @@ from urllib.parse import SplitResult, quote, urlencode, urljoin, urlsplit
 
 from flota.rpc.errors import FlotaError
 from flota.worker.images.credentials import Credentials
+from flota.worker.images.errors import RegistryUnreachable
 from flota.worker.images.registry import challenges
 from flota.worker.images.registry.authorization import Authorization
 from flota.worker.images.registry.configuration import HUB, HUB_SERVER, Endpoint
 from flota.worker.images.registry.connections import Body, Connections, Exchange
 from flota.worker.images.registry.failures import ConnectionFailed, Failures
 from flota.worker.images.registry.proxies import port
-from flota.worker.images.registry.trust import context
+from flota.worker.images.registry.trust import contexts
 
 _MOST_REDIRECTS = 10
 _MOST_ANSWERS = 4
@@ -35,6 +37,8 @@ _LARGEST_TOKEN = 1 << 20
 _REDIRECTS = (301, 302, 303, 307, 308)
 # Redirects that keep method and body.
 _REPEATED = (307, 308)
+# Of gateways that check a client's certificate after the handshake.
+_WRONG_CERTIFICATE = (400, 403, 495, 496)
 # Longest Retry-After that is respected, in seconds.
 _LONGEST_WAIT = 7 * 86_400.0
 # No transfer compression: digests are of the blob's own bytes.
@@ -110,14 +114,15 @@ class Transport:
         self._base = endpoint.url
         self._opening = asyncio.Lock()
         self._connections: Connections
+        self._untried: Sequence[ssl.SSLContext] = ()
         self._credentials = credentials
         self._scopes = scopes
         self._authorizations: dict[_Origin, Authorization] = {}
 
     async def __aenter__(self) -> "Transport":
         """Raises RegistryUnavailable (certificates that cannot be read)."""
-        trusted = await asyncio.to_thread(context, self._endpoint.host, insecure=self._endpoint.insecure)
-        self._connections = Connections(trusted, self._limit, self._threads)
+        self._untried = await asyncio.to_thread(contexts, self._endpoint.host, insecure=self._endpoint.insecure)
+        self._use(self._untried[0])
         return self
 
     async def __aexit__(
@@ -175,8 +180,11 @@ class Transport:
     async def _opened(self) -> str:
         """The registry's base URL; for an insecure one, HTTPS is tried before HTTP."""
         async with self._opening:
+            host = HUB_SERVER if self._endpoint.host == HUB else self._endpoint.host
+            if len(self._untried) > 1:
+                await self._choose_certificate(self._base or f"https://{host}")
+                self._untried = ()
             if not self._base:
-                host = HUB_SERVER if self._endpoint.host == HUB else self._endpoint.host
                 scheme = "https"
                 if self._endpoint.insecure:
                     try:
@@ -186,6 +194,27 @@ class Transport:
                         scheme = "http"
                 self._base = f"{scheme}://{host}"
             return self._base
+
+    async def _choose_certificate(self, base: str) -> None:
+        """Use the first client certificate that the registry takes, or else the very first.
+
+        Docker chooses by the authorities that the server names, which Python's TLS does not show.
+        """
+        for one in self._untried:
+            self._use(one)
+            try:
+                async with self._request("GET", f"{base}/v2/", {}) as answer:
+                    await self._refusal(answer)
+                    if answer.status not in _WRONG_CERTIFICATE:
+                        return
+            except FlotaError as error:
+                if isinstance(error, RegistryUnreachable):
+                    break
+            self._connections.close()
+        self._use(self._untried[0])
+
+    def _use(self, context: ssl.SSLContext) -> None:
+        self._connections = Connections(context, self._limit, self._threads)
 
     async def _authorization(self, origin: _Origin) -> Authorization:
         """For a server that asks for one. Only the registry gets the credentials; others get anonymous tokens."""

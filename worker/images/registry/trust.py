@@ -19,8 +19,11 @@ _log = structlog.get_logger("images")
 _PLACES = ("/etc/containers/certs.d", "/etc/docker/certs.d")
 
 
-def context(host: str, *, insecure: bool) -> ssl.SSLContext:
-    """The TLS context for `host`; with `insecure`, any certificate passes. Blocks. Raises RegistryUnavailable."""
+def contexts(host: str, *, insecure: bool) -> tuple[ssl.SSLContext, ...]:
+    """A TLS context for each client certificate of `host`, or one without; with `insecure`, any server passes.
+
+    Blocks. Raises RegistryUnavailable.
+    """
     files: list[Path] = []
     for directory in _directories(host):
         try:
@@ -29,12 +32,18 @@ def context(host: str, *, insecure: bool) -> ssl.SSLContext:
             raise RegistryUnavailable(f"images cannot be pulled: {directory}: {error}") from None
     system = ssl.get_default_verify_paths()
     versions = tuple(_version(str(one)) for one in (*files, system.cafile, system.capath) if one)
-    return _context(tuple(files), insecure, versions)
+    return _contexts(tuple(files), insecure, versions)
 
 
 # Reading the system's authorities takes a tenth of a second, and every start of a task may ask a registry.
 @lru_cache(maxsize=4)
-def _context(files: tuple[Path, ...], insecure: bool, versions: object) -> ssl.SSLContext:
+def _contexts(files: tuple[Path, ...], insecure: bool, versions: object) -> tuple[ssl.SSLContext, ...]:
+    trusted = [file for file in files if file.suffix == ".crt"]
+    own = [[file] for file in files if file.suffix == ".cert"]
+    return tuple(_context([*trusted, *one], insecure) for one in own or [[]])
+
+
+def _context(files: list[Path], insecure: bool) -> ssl.SSLContext:
     if insecure:
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         made.check_hostname = False
@@ -45,12 +54,11 @@ def _context(files: tuple[Path, ...], insecure: bool, versions: object) -> ssl.S
     made.verify_flags &= ~ssl.VERIFY_X509_STRICT
     # As in Docker, any certificate can be the trusted one: an issuing authority, or the server's own.
     made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    # Of several client certificates the last one loaded counts.
-    for file in reversed(files):
+    for file in files:
         try:
             if file.suffix == ".crt":
                 _trust(made, file)
-            elif file.suffix == ".cert":
+            else:
                 made.load_cert_chain(file, file.with_suffix(".key"), password="")
         except OSError as error:
             raise RegistryUnavailable(f"images cannot be pulled: {file}: {error}") from None

@@ -10,9 +10,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from flota.worker.images.errors import RegistryUnavailable
 from flota.worker.images.registry.configuration import Endpoint, with_ranges
-from flota.worker.images.registry.trust import context
-from tests.unit.images.odd_registry import odd_registry
+from flota.worker.images.registry.trust import contexts
+from flota.worker.images.store import ImageStore
+from tests.unit.images.making import MadeImage, tar
+from tests.unit.images.odd_registry import AUTH, odd_registry
 
 HOST = "registry.test"
 PEM = serialization.Encoding.PEM
@@ -48,12 +51,44 @@ def test_root_issuer_or_the_servers_own(tmp_path: Path, monkeypatch: pytest.Monk
             (trusted / "new").write_bytes(certificate.public_bytes(PEM))
             (trusted / "new").replace(trusted / "ca.crt")
             with socket.create_connection(tuple(registry.address.split(":"))) as plain:
-                context(HOST, insecure=False).wrap_socket(plain, server_hostname=HOST).close()
+                contexts(HOST, insecure=False)[0].wrap_socket(plain, server_hostname=HOST).close()
 
         for certificate, _ in (root, issuer, server):
             connect(certificate)
         with pytest.raises(ssl.SSLCertVerificationError):
             connect(issue("issuer", root)[0])
+
+
+@pytest.mark.needs("root")
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_any_of_several_client_certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version) -> None:
+    def write(file: Path, made) -> Path:
+        file.write_bytes(made[0].public_bytes(PEM))
+        key = made[1].private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        file.with_suffix(".key").write_bytes(key)
+        return file
+
+    ours, image = issue("ours"), MadeImage([tar([("x", b"x")])])
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(write(tmp_path / "server.cert", issue(HOST)), tmp_path / "server.key")
+    tls.load_verify_locations(write(tmp_path / "ours.cert", ours))
+    tls.verify_mode, tls.maximum_version = ssl.CERT_REQUIRED, version
+    monkeypatch.setenv("HOME", str(tmp_path))
+    store = ImageStore(tmp_path / "images")
+    await store.start()
+    try:
+        with odd_registry(tls) as registry:
+            registry.put(image)
+            place = tmp_path / ".config/containers/certs.d" / registry.address
+            place.mkdir(parents=True)
+            for name in "ac":
+                write(place / f"{name}.cert", issue(name, issue("theirs")))
+            with pytest.raises(RegistryUnavailable):
+                await store.check(registry.address, AUTH)
+            write(place / "b.cert", issue("b", ours))
+            assert (await store.pull(f"{registry.address}/app:1")).id == image.id
+    finally:
+        await store.stop()
 
 
 def test_a_range_of_insecure_registries() -> None:

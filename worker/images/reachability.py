@@ -1,0 +1,71 @@
+"""Keeps registries that cannot be reached from holding up images that were built or loaded.
+
+Every short name is one of Docker Hub, and a firewall that drops packets gives no answer. So a connection is tried in
+the background, and callers wait only for its first moment. Once one has been made, the registry is simply asked.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from flota.base.background import cancel
+from flota.rpc.errors import FlotaError
+from flota.v1.image_references import ImageReference
+
+# Seconds after an attempt's beginning for which callers wait for it: the first one, and one after a failure.
+_FIRST_WAIT, _LATER_WAIT = 1.0, 0.1
+# Seconds that an attempt may take.
+_LIMIT = 30.0
+# Registries that are remembered.
+_MOST = 1000
+
+
+@dataclass(frozen=True)
+class _Attempt:
+    task: asyncio.Task[bool]
+    awaited_until: float
+
+
+class Reachability:
+    """`connects` says whether the registry of a name takes connections; it may raise FlotaError."""
+
+    def __init__(self, connects: Callable[[ImageReference], Awaitable[bool]]) -> None:
+        self._connects = connects
+        # The last one for each registry.
+        self._attempts: dict[str, _Attempt] = {}
+
+    async def is_reachable(self, name: ImageReference) -> bool:
+        """As far as that is known after a moment."""
+        now, last = asyncio.get_running_loop().time(), self._attempts.get(name.host)
+        if last is None or (last.task.done() and not _succeeded(last)):
+            if len(self._attempts) >= _MOST:
+                self._attempts = {host: one for host, one in self._attempts.items() if not one.task.done()}
+            task = asyncio.create_task(self._attempt(name), name=f"reach {name.host}")
+            last = self._attempts[name.host] = _Attempt(task, now + (_FIRST_WAIT if last is None else _LATER_WAIT))
+        if not last.task.done() and last.awaited_until > now:
+            await asyncio.wait([last.task], timeout=last.awaited_until - now)
+        return _succeeded(last)
+
+    def doubt(self, name: ImageReference) -> None:
+        """A request has found the registry unreachable."""
+        if (last := self._attempts.get(name.host)) is not None and _succeeded(last):
+            del self._attempts[name.host]
+
+    async def stop(self) -> None:
+        """End the attempts."""
+        await cancel(*(one.task for one in self._attempts.values()))
+
+    async def _attempt(self, name: ImageReference) -> bool:
+        with suppress(TimeoutError):
+            try:
+                async with asyncio.timeout(_LIMIT):
+                    return await self._connects(name)
+            except FlotaError:
+                # The request will say what is wrong.
+                return True
+        return False
+
+
+def _succeeded(attempt: _Attempt) -> bool:
+    return attempt.task.done() and not attempt.task.cancelled() and attempt.task.result()
