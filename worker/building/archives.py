@@ -76,6 +76,8 @@ def extract(file: BinaryIO, directory: Path, owner: tuple[int, int] | None, larg
 
     def work(source: _Forward) -> None:
         with confined(directory):
+            # For parents that the archive has no entries for; all others get their modes afterwards.
+            os.umask(0o022)
             archive = BoundedTar(fileobj=source, encoding="utf-8", errors="surrogateescape")
             times, size = {}, 0
             while (entry := archive.next()) is not None:
@@ -103,7 +105,7 @@ def extract(file: BinaryIO, directory: Path, owner: tuple[int, int] | None, larg
 
 
 def _make(archive: tarfile.TarFile, entry: tarfile.TarInfo, path: str, owner: tuple[int, int] | None) -> None:
-    os.makedirs(posixpath.dirname(path), 0o755, exist_ok=True)
+    os.makedirs(posixpath.dirname(path), exist_ok=True)
     is_directory = os.path.isdir(path) and not os.path.islink(path)
     if is_directory and not entry.isdir():
         shutil.rmtree(path)

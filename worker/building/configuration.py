@@ -55,6 +55,9 @@ class Draft:
     arguments: tuple[str, ...] = ()
     escape: str = "\\"
     has_own_cmd: bool = False
+    # When its last step really ran. As part of the next key it repeats all steps after one that ran again: the layer
+    # alone does not show that, for a step may write only to a cache mount, or be changed just to end the cache.
+    last_run: float = 0.0
 
     @classmethod
     def empty(cls, platform: MachinePlatform) -> "Draft":

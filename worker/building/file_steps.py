@@ -1,7 +1,7 @@
 """COPY, ADD and WORKDIR: the worker itself writes their files. Functions raise ValueError (for users) and OSError."""
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from flota.specs.dockerfile import words
@@ -56,7 +56,7 @@ async def copy(build: Build, draft: Draft, one: Instruction, origins: Origins) -
     if not quick or not await build.cached(draft, quick[0]):
         async with build.workspace() as space:
             selected = await _select(build, space, wanted, await space.readable(origin.tree))
-            key = build.key(draft, "COPY", wanted, await in_thread(sources.digest_of, selected))
+            key = build.key(draft, "COPY", replace(wanted, checksum=""), await in_thread(sources.digest_of, selected))
             if not await build.cached(draft, key, quick):
                 await build.commit(draft, [key, *quick], await _write(space, draft, wanted, selected))
     flags = [f"--{name}={value}" for name, value in (("chown", wanted.owner), ("chmod", wanted.mode)) if value]
@@ -80,7 +80,7 @@ def _read(draft: Draft, one: Instruction) -> _Copy:
         destination=absolute(last, draft.directory) + "/" * is_directory,
         owner=draft.expand(one.flag("chown")),
         mode=draft.expand(one.flag("chmod")),
-        excludes=[draft.expand(pattern) for pattern in one.flags.get("exclude", ())],
+        excludes=list(one.flags.get("exclude", ())),
         parents=one.flag("parents") == "true",
         link=one.flag("link") == "true",
         unpack=one.flag("unpack") if one.keyword == "ADD" else "false",

@@ -10,7 +10,7 @@ import os
 import posixpath
 import re
 import shutil
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -27,6 +27,8 @@ _GIT_OPTIONS = ("ref", "branch", "tag", "subdir", "checksum", "commit", "keep-gi
 _CHUNK = 1 << 20
 # Seconds: without a byte from a server, and for one command of git.
 _SILENCE, _GIT_LIMIT = 120.0, 3600.0
+
+Git = Callable[..., Awaitable[str]]
 
 
 def is_git(source: str) -> bool:
@@ -63,8 +65,9 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
     limits = aiohttp.ClientTimeout(sock_connect=_SILENCE, sock_read=_SILENCE)
     modified = 0.0
     try:
+        # A redirect may be signed, so it is followed as written. A Content-Encoding is decoded, as in BuildKit.
         async with (
-            aiohttp.ClientSession(timeout=limits, trust_env=True, auto_decompress=False) as session,
+            aiohttp.ClientSession(timeout=limits, trust_env=True, requote_redirect_url=False) as session,
             session.get(url, headers=headers) as response,
         ):
             if response.status >= 400:
@@ -101,19 +104,20 @@ async def clone(address: str, directory: Path, checksum: str, client: Client, *,
         raise ValueError(f"the address names several refs: {', '.join(sorted(refs))}")
     ref = refs.pop() if refs else "HEAD"
     git = await _git(url, directory, client)
-    await git("init", "--quiet")
-    await git("remote", "add", "--", "origin", url)
-    await git("fetch", "--quiet", "--depth=1", "--", "origin", ref)
-    await git("checkout", "--quiet", "FETCH_HEAD")
+    await _check_out(git, url, ref)
     commit, tag = (await git("rev-parse", "HEAD", "FETCH_HEAD")).split()[-2:]
     for wanted in (checksum, given.get("checksum", ""), given.get("commit", "")):
         if not commit.startswith(wanted) and not tag.startswith(wanted):
             raise ValueError(f"checksum mismatch: {ref} is the commit {commit}, not {wanted}")
-    if given.get("submodules") != "false":
-        await git("submodule", "--quiet", "update", "--init", "--recursive", "--depth=1")
+    if _switch(given, "submodules", default=True):
+        await _shallow(git, ["submodule", "--quiet", "update", "--init", "--recursive"])
     await git("remote", "set-url", "--", "origin", shown(url))
     (directory / ".git/FETCH_HEAD").unlink()
-    if not keep_git_dir and given.get("keep-git-dir", "false") == "false":
+    if _switch(given, "keep-git-dir", default=keep_git_dir):
+        # An index without the files' times and inodes, so that the same commit comes from the cache.
+        (directory / ".git/index").unlink(missing_ok=True)
+        await git("read-tree", "HEAD")
+    else:
         await to_the_end(asyncio.to_thread(mounts.delete, directory / ".git"))
     found = resolve(directory, part or given.get("subdir", ""))
     if not found.is_dir():
@@ -121,12 +125,42 @@ async def clone(address: str, directory: Path, checksum: str, client: Client, *,
     return found
 
 
-async def _git(url: str, directory: Path, client: Client) -> Callable[..., Awaitable[str]]:
+def _switch(given: Mapping[str, str], name: str, *, default: bool) -> bool:
+    value = given.get(name, str(default)).lower()
+    if value not in ("", "1", "t", "true", "0", "f", "false"):
+        raise ValueError(f"invalid {name} {value!r} of a repository: true or false is needed")
+    return value in ("", "1", "t", "true")
+
+
+async def _check_out(git: Git, url: str, ref: str) -> None:
+    listed = re.findall(r"(?m)^([0-9a-f]{40,64})\t(\S+)$", await git("ls-remote", "--", url, "HEAD", ref))
+    is_sha256 = any(len(commit) == 64 for commit, _ in listed)
+    await git("init", "--quiet", *["--object-format=sha256"] * is_sha256)
+    await git("remote", "add", "--", "origin", url)
+    # As in BuildKit, a branch goes before a tag of its name, and .git has the ref, which `git describe` needs.
+    names = {name for _, name in listed if name.startswith("refs/")}
+    wanted = next((f"{one}:{one}" for one in (ref, f"refs/heads/{ref}", f"refs/tags/{ref}") if one in names), ref)
+    await _shallow(git, ["fetch", "--quiet", "--no-tags", "--update-head-ok"], "--", "origin", wanted)
+    await git("checkout", "--quiet", "--force", "--detach", "FETCH_HEAD")
+
+
+async def _shallow(git: Git, command: list[str], *arguments: str) -> None:
+    """Without history, if the server can do that: one that only serves files cannot."""
+    try:
+        await git(*command, "--depth=1", *arguments)
+    except ValueError as error:
+        if "does not support shallow" not in str(error):
+            raise
+        await git(*command, *arguments)
+
+
+async def _git(url: str, directory: Path, client: Client) -> Git:
     """Runs git in the directory, without the node's own configuration and keys."""
     environment = {name: value for name, value in os.environ.items() if name.lower().endswith("_proxy")} | {
         "PATH": os.environ.get("PATH", os.defpath),
         "GIT_CONFIG_NOSYSTEM": "1",
         "GIT_CONFIG_GLOBAL": os.devnull,
+        "GIT_CEILING_DIRECTORIES": str(directory.parent),
         "GIT_TERMINAL_PROMPT": "0",
         "GIT_ALLOW_PROTOCOL": "http:https:git:ssh",
         # As in BuildKit, which takes the key that the server shows.
@@ -141,8 +175,9 @@ async def _git(url: str, directory: Path, client: Client) -> Callable[..., Await
         environment["GIT_CONFIG_VALUE_0"] = f"Authorization: {header}"
 
     async def run(*arguments: str) -> str:
-        # Modes of files do not depend on the daemon's umask.
-        command = ["sh", "-c", 'umask 022; exec git "$@"', "git", "-C", str(directory), *arguments]
+        # Modes of files do not depend on the daemon's umask, and no reflog records the time.
+        script = 'umask 022; exec git -c core.logAllRefUpdates=false "$@"'
+        command = ["sh", "-c", script, "git", "-C", str(directory), *arguments]
         done = await processes.run(command, env=environment, limit=_GIT_LIMIT)
         if done.code:
             raise ValueError(shown(f"cannot fetch {url}: {' '.join(done.output.split())[:300]}"))

@@ -62,6 +62,7 @@ def check(one: Instruction) -> None:
 async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, settings: ContainerSpec) -> None:
     """`settings` are the build's own for all its containers."""
     wanted = await _read(build, draft, one)
+    origins = await in_thread(_with_seed_ids, origins, wanted.mounts)
     bound = [(mount, origins[mount.origin]) for mount in wanted.mounts if mount.type == "bind"]
     # As in BuildKit, what secrets, agents and cache mounts hold is no part of the key.
     seeds = [origins[mount.origin].id for mount in wanted.mounts if mount.type == "cache" and mount.origin]
@@ -79,6 +80,15 @@ async def run(build: Build, draft: Draft, one: Instruction, origins: Origins, se
     draft.record(" ".join(["RUN", *[f"|{len(arguments)}"] * bool(arguments), *arguments, *wanted.command]), layer=True)
 
 
+def _with_seed_ids(origins: Origins, mounts: list[RunMount]) -> Origins:
+    """A directory that fills a cache mount gets an id, as stages have: with other files it fills another cache."""
+    found = dict(origins)
+    for name in {mount.origin for mount in mounts if mount.type == "cache" and mount.origin}:
+        if (directory := origins[name].tree.directory) is not None:
+            found[name] = replace(origins[name], id=sources.digest_of([sources.source(directory, "/")]))
+    return found
+
+
 async def _read(build: Build, draft: Draft, one: Instruction) -> _Run:
     check(one)
     options, script = build.client.options, None
@@ -92,18 +102,25 @@ async def _read(build: Build, draft: Draft, one: Instruction) -> _Run:
     else:
         command = draft.in_shell(heredoc.text)
     mounts: list[RunMount] = []
+    variables, agents = dict(draft.variables), 0
     for text in one.flags.get("mount", ()):
         mount = parse_mount(text, draft.expand)
-        if mount.type == "ssh" and not mount.target:
-            mount = replace(mount, target=f"{_AGENTS}.{sum(other.type == 'ssh' for other in mounts)}")
+        if mount.type == "ssh":
+            mount = replace(mount, target=mount.target or f"{_AGENTS}.{agents}")
+            agents += 1
         if mount.target:
             mount = replace(mount, target=mount_config.target(absolute(mount.target, draft.directory)))
+        # As in BuildKit, the variables are set even if the client lacks the agent or the secret.
+        if mount.type == "ssh":
+            variables.setdefault("SSH_AUTH_SOCK", mount.target)
+        if mount.env:
+            variables[mount.env] = ""
         if await _is_available(build, mount):
             mounts.append(mount)
     network = one.flag("network") if one.flag("network") in ("host", "none") else options.network
     hostname = options.arguments.get("BUILDKIT_SANDBOX_HOSTNAME") or _HOSTNAME
-    variables = list(draft.variables.items())
-    return _Run(command, script, variables, draft.directory, draft.user, NETWORKS[network], hostname, mounts)
+    pairs = list(variables.items())
+    return _Run(command, script, pairs, draft.directory, draft.user, NETWORKS[network], hostname, mounts)
 
 
 async def _is_available(build: Build, mount: RunMount) -> bool:
@@ -141,7 +158,6 @@ async def _execute(
                 agent = forwarded_agent(await build.client.ssh_agent(mount.id), space.directory(), mount)
                 socket = await stack.enter_async_context(agent)
                 placed[target] = await space.share(target, socket.parent, socket.name)
-                variables.setdefault("SSH_AUTH_SOCK", target)
             else:
                 secret = await build.client.secret(mount.id) or b""
                 if target:

@@ -60,7 +60,12 @@ def select(
             _find(root, whole)
     if not has_wildcards(pattern):
         return [source(root, pattern, excluded, wanted, unpack=unpack)]
-    matches = (one for one in _matches(root, absolute(pattern)) if posixpath.basename(one) not in excluded)
+    # Of a directory the content is copied, so the patterns apply to that, and not to its name.
+    matches = (
+        one
+        for one in _matches(root, absolute(pattern))
+        if posixpath.basename(one) not in excluded or resolve(root, one).is_dir()
+    )
     return [source(root, one, excluded, wanted, unpack=unpack) for one in matches]
 
 
@@ -83,18 +88,20 @@ def _find(root: Path, name: str) -> Path:
 
 
 def _matches(root: Path, pattern: str) -> list[str]:
-    found = ["/"]
-    for part in pattern.strip("/").split("/"):
-        expression = name_pattern(part)
-        folders = ((one, resolve(root, one)) for one in found)
+    """As in BuildKit, no link to a directory is entered from the first wildcard on."""
+    parts = pattern.strip("/").split("/")
+    fixed = list(takewhile(lambda part: not has_wildcards(part), parts))
+    top = "/" + "/".join(fixed)
+    found = [(top, resolve(root, top))]
+    for expression in map(name_pattern, parts[len(fixed) :]):
         found = [
-            posixpath.join(one, name)
-            for one, folder in folders
-            if folder.is_dir()
+            (posixpath.join(one, name), folder / name)
+            for one, folder in found
+            if not folder.is_symlink() and folder.is_dir()
             for name in sorted(os.listdir(folder))
             if expression.fullmatch(name)
         ]
-    return found
+    return [name for name, _ in found]
 
 
 def _walk(top: Path, excluded: Patterns, wanted: str) -> Iterator[Entry]:

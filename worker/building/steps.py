@@ -1,7 +1,7 @@
 """What the instructions that make a layer have in common: the build they belong to, and the cache.
 
-A step's key is a digest of the layers below it and of everything that it reads. Each kind of step describes itself
-with the very values that it then works with.
+A step's key is a digest of the layers below it, of the step before it, and of everything that it reads. Each kind of
+step describes itself with the very values that it then works with.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from flota.worker.runtime.runtime import Runtime
 from flota.worker.runtime.workspace import Tree, Workspace
 
 # Raise it when the same step would make another layer than before.
-_KEY_VERSION = 1
+_KEY_VERSION = 2
 # The names of all layers must fit into the options of one mount.
 _MOST_LAYERS = 250
 
@@ -93,7 +93,8 @@ class Build:
 
     def key(self, draft: Draft, *description: object) -> str:
         """The key of a step on top of the draft. The description has texts, numbers, lists and data classes only."""
-        return hashlib.sha256(ascii((_KEY_VERSION, draft.snapshot.id, description)).encode()).hexdigest()
+        facts = (_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
+        return hashlib.sha256(ascii(facts).encode()).hexdigest()
 
     async def cached(self, draft: Draft, key: str, also: Sequence[str] = ()) -> bool:
         """Take a step from the cache, if it is there; then it is known under the keys `also`, too."""
@@ -117,4 +118,5 @@ class Build:
 
     def _advance(self, draft: Draft, keys: Sequence[str], result: Snapshot, created: float) -> None:
         self.layers.remember(keys, result, created)
-        draft.snapshot, draft.created = result, timestamp(created if self.epoch is None else self.epoch)
+        draft.snapshot, draft.last_run = result, created
+        draft.created = timestamp(created if self.epoch is None else self.epoch)

@@ -141,10 +141,15 @@ class Workspace:
         paths.config.touch(0o600)
         paths.config.write_text(maker.filters.text(config))
         stubs: set[Path] = set()
+        covered: set[Path] = set()
         for one in config["mounts"]:
             path = rootfs_paths.resolve(paths.rootfs, one["destination"])
             if path == paths.rootfs:
                 raise BadContainer(f"invalid mount target {one['destination']!r}: it leads to the root")
+            # A mount point within another mount, such as /sys/fs/cgroup, is not made in the root.
+            if not covered.isdisjoint(path.parents):
+                continue
+            covered.add(path)
             missing = [each for each in (path, *path.parents) if not os.path.lexists(each)]
             stubs.update(each.relative_to(paths.rootfs) for each in missing)
             # The container may keep files in a parent, to which crun would give the mode 1755.

@@ -110,6 +110,9 @@ def parse(text: str) -> Dockerfile:
     """Raises DockerfileError."""
     lines = re.findall(r"[^\n]*\n|[^\n]+", text.removeprefix("\ufeff"))
     directives = _directives(lines)
+    if lines and lines[0].startswith("#!"):
+        # After such a line BuildKit still looks for another frontend, but for no other directive.
+        _directives(lines[1:], first=2)
     file = Dockerfile(directives.get("escape", "\\"), directives.get("check", ""), [], [])
     for one in _instructions(lines, file.escape):
         if one.keyword == "FROM":
@@ -172,9 +175,9 @@ def json_list(text: str) -> list[str] | None:
     return found
 
 
-def _directives(lines: list[str]) -> dict[str, str]:
+def _directives(lines: list[str], first: int = 1) -> dict[str, str]:
     found: dict[str, str] = {}
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(lines, first):
         directive = _DIRECTIVE.fullmatch(line.strip())
         if directive is None:
             break

@@ -9,7 +9,8 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
 
 import pytest
@@ -156,10 +157,52 @@ def test_add_from_a_repository(node: Node, tmp_path: Path) -> None:
             node.build(f"FROM scratch\nADD --checksum={first} {url} /")
 
 
+@pytest.mark.needs("git")
+@pytest.mark.parametrize("hashes", ["sha1", "sha256"])
+def test_a_repository_on_a_file_server_keeps_its_ref_and_is_cached(node: Node, tmp_path: Path, hashes: str) -> None:
+    script = (
+        f"git init -q --object-format={hashes}; git config user.name t; git config user.email t@localhost; "
+        "echo 1 >f; git add f; git commit -qm 1; git tag -am 1 v1; git tag both; "
+        "echo 2 >f; git commit -qam 2; git branch both; git update-server-info; git rev-parse v1"
+    )
+    tag = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True).strip()
+    with serving(server := HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path))):
+        url = f"http://127.0.0.1:{server.server_port}/.git"
+        first = node.build(f"FROM scratch\nADD --keep-git-dir {url}#v1 /")
+        assert (first.text("/f"), first.text("/.git/refs/tags/v1")) == ("1", tag)
+        assert node.build(f"FROM scratch\nADD --keep-git-dir --checksum={tag} {url}#v1 /").id == first.id
+        assert node.build(f"FROM scratch\nADD {url}?keep-git-dir=0#both /").files == {"/f": "644 0:0 2"}
+
+
+def test_add_follows_a_signed_redirect_and_decodes_the_content(node: Node) -> None:
+    signed = "/real?signature=a%2Fb%7E"
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response({"/f": 302, signed: 200}.get(self.path, 403))
+            self.send_header("Location", signed)
+            self.send_header("Content-Encoding", "gzip")
+            self.end_headers()
+            self.wfile.write(gzip.compress(b"plain"))
+
+    with serving(server := HTTPServer(("127.0.0.1", 0), Handler)):
+        assert node.build(f"FROM scratch\nADD http://127.0.0.1:{server.server_port}/f /").text("/f") == "plain"
+
+
+def test_another_frontend_is_refused_after_a_shebang(node: Node) -> None:
+    with pytest.raises(InvalidArgument, match="line 2: syntax 'other/frontend' is not supported"):
+        node.build("#!/usr/bin/env build\n# syntax=other/frontend\nFROM scratch")
+
+
 def test_an_ssh_agent_has_the_owner_of_its_mount(node: Node, tmp_path: Path) -> None:
     text = "FROM busybox\nRUN --mount=type=ssh,uid=7 stat -c '%n %F %u %a' $SSH_AUTH_SOCK >/o"
     built = node.build(text, ssh_agents={"default": str(tmp_path / "agent")})
     assert built.files == {"/o": "644 0:0 /run/buildkit/ssh_agent.0 socket 7 600"}
+
+
+def test_a_run_that_changes_nothing_has_an_empty_layer(node: Node) -> None:
+    built = node.build("FROM busybox\nRUN --mount=type=tmpfs,target=/t --mount=type=cache,target=/t/a/b touch /t/a/b/c")
+    assert built.document["rootfs"]["diff_ids"][-1] == f"sha256:{hashlib.sha256(bytes(1024)).hexdigest()}"
 
 
 def test_settings_of_run(node: Node) -> None:

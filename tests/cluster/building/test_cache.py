@@ -30,6 +30,7 @@ STEPS = [
     "RUN --mount=target=/m cp -a /m/dir /%",
     "RUN --mount=from=other,source=/out,target=/m cp -a /m /%",
     "RUN --mount=type=secret,id=key ls /run/secrets >/% 2>&1; true",
+    "RUN --mount=type=cache,from=more,target=/c cp /c/m /%",
 ]
 FILES = {"a": "1", "dir/": "", "dir/b": "1", "dir/c": "1", "link": Link("a"), "x.tgz": archive({"x": "1"}), "o": "1"}
 
@@ -118,6 +119,21 @@ def test_what_a_step_does_not_read_keeps_it_cached(node: Node) -> None:
     later = tar_of(FILES | {"dir/c": "2", "unread": ""}, owner=7, time=2_000_000)
     assert node.build(text, later, arguments={"N": "2", "HTTP_PROXY": "proxy"}).id == first.id
     assert node.build(text, FILES, arguments={"N": "1"}, no_cache_stages=["Other"]).output.count("Using cache") == 3
+
+
+def test_all_steps_after_one_that_ran_again_run_again(node: Node) -> None:
+    cache = "--mount=type=cache,id=compiled,target=/c"
+    text = f"FROM busybox\nRUN {cache} --mount=source=a,target=/a cp /a /c/app\nRUN {cache} cp /c/app /"
+    assert [node.build(text, {"a": version}).text("/app") for version in "121"] == ["1", "2", "1"]
+
+    text = "FROM busybox\nRUN true {}\nRUN cat /proc/sys/kernel/random/uuid >/fetched"
+    first, same, later = (node.build(text.format(day)).text("/fetched") for day in "112")
+    assert first == same != later
+
+
+def test_a_cache_mount_is_filled_again_from_a_changed_context(node: Node) -> None:
+    text = "FROM busybox\nRUN --mount=type=cache,from=seed,target=/c cp /c/f /"
+    assert [node.build(text, sent={"seed": {"f": version}}).text("/f") for version in "12"] == ["1", "2"]
 
 
 def test_cache_mounts_last_until_the_cache_is_pruned(node: Node) -> None:

@@ -17,6 +17,7 @@ CONTEXT = {
     "odd[1]": "O",
     "x.tgz": archive({"in/": "", "in/d": "D", "../up": "U"}),
     "fake.tar": "no tar",
+    "deep.tgz": archive({"p/q/r/f": "F"}),
 }
 DIR, A, B, C = "755 0:0 /", "644 0:0 A", "644 0:0 B", "644 0:0 C"
 LINK = "777 0:0 -> b.txt"
@@ -53,6 +54,19 @@ ROWS = {
         "ADD x.tgz fake.tar /\nADD --chown=5 x.tgz /o",
         {"/in": "755 1234:1234 /", "/in/d": "644 1234:1234 D", "/up": "644 1234:1234 U", "/fake.tar": "644 0:0 no tar"}
         | {"/o": "755 5:5 /", "/o/in": "755 5:5 /", "/o/in/d": "644 5:5 D", "/o/up": "644 5:5 U"},
+    ),
+    "parents that an archive lacks": (
+        "ADD deep.tgz /",
+        {"/p": DIR, "/p/q": DIR, "/p/q/r": DIR, "/p/q/r/f": "644 1234:1234 F"},
+    ),
+    "wildcards enter no link": ("COPY t*/b.txt to-dir/s*/c.go /", {"/c.go": C}),
+    "exclude and a matching directory": (
+        "COPY --exclude=sub dir/su* /\nCOPY --exclude=* di* /e",
+        {"/c.go": C, "/e": DIR},
+    ),
+    "secret and agent that are not given": (
+        "ENV K=old\nRUN --mount=type=secret,id=no,env=K --mount=type=ssh echo [$K] $SSH_AUTH_SOCK >/o",
+        {"/o": "644 0:0 [] /run/buildkit/ssh_agent.0"},
     ),
     "archive not unpacked": ("ADD --unpack=false x.tgz /\nCOPY x.tgz /y\nRUN test -f /y && rm /x.tgz /y", {}),
     "heredocs of COPY": (
