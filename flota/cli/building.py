@@ -35,7 +35,9 @@ async def build_all(session: Session, builds: Iterable[Build], *, quiet: bool = 
         options = options_of(one)
         directory = Path(one.context)
         text = one.inline.encode() if one.inline else None
-        await build(session, directory, directory / (one.dockerfile or "Dockerfile"), options, text=text, quiet=quiet)
+        await build(
+            session, directory, directory / one.dockerfile if one.dockerfile else None, options, text=text, quiet=quiet
+        )
 
 
 def options_of(one: Build) -> Options:
@@ -51,6 +53,7 @@ def options_of(one: Build) -> Options:
         secrets=one.secrets,
         network=one.network,
         contexts=one.contexts,
+        ssh_agents=one.ssh_agents,
     )
 
 
@@ -62,7 +65,7 @@ def is_address(context: str) -> bool:
 async def build(
     session: Session,
     directory: Path,
-    dockerfile: Path,
+    dockerfile: Path | None,
     options: Options,
     *,
     text: bytes | None = None,
@@ -70,12 +73,16 @@ async def build(
 ) -> str:
     """Build an image and return its id; build output goes to standard output.
 
-    `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories. Raises CommandFailed.
+    `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories; an empty one of
+    `options.ssh_agents` is the agent of this shell. Raises CommandFailed.
     """
     if text is None:
+        dockerfile = dockerfile or _default_dockerfile(directory)
         inside, text = _found(directory, dockerfile)
     else:
-        inside = ""
+        inside, dockerfile = "", None
+    for name, agent in list(options.ssh_agents.items()):
+        options.ssh_agents[name] = _ssh_agent(session, name, agent)
     for host, auth in _credentials(text, options).items():
         options.registry_auths[host] = auth
     if inside:
@@ -94,7 +101,7 @@ async def build(
         for name, path in {"": directory, **local}.items():
             if name:
                 yield BuildImageRequest(context=name)
-            parts = tar_of(path, "" if name else inside)
+            parts = tar_of(path, "") if name else tar_of(path, inside, dockerfile)
             while (part := await asyncio.to_thread(next, parts, None)) is not None:
                 yield BuildImageRequest(data=part)
 
@@ -108,14 +115,35 @@ async def build(
     return image_id
 
 
+def _ssh_agent(session: Session, name: str, given: str) -> str:
+    """The absolute path of an agent's socket. Raises CommandFailed."""
+    if session.remote:
+        raise CommandFailed(f"ssh {name}: the node cannot reach an agent of this machine: use docker build --ssh")
+    path = os.path.expanduser(given) or os.environ.get("SSH_AUTH_SOCK")
+    if not path:
+        raise CommandFailed(f"ssh {name}: SSH_AUTH_SOCK is not set: start ssh-agent, or name its socket, {name}=SOCKET")
+    if not Path(path).is_socket():
+        raise CommandFailed(f"ssh {name}: {path} is not the socket of an agent (give a key to one with ssh-add)")
+    return os.path.abspath(path)
+
+
+def _default_dockerfile(directory: Path) -> Path:
+    usual, lower = directory / "Dockerfile", directory / "dockerfile"
+    return lower if not usual.exists() and lower.exists() else usual
+
+
 def _found(directory: Path, path: Path) -> tuple[str, bytes]:
-    """The Dockerfile's path in the context (empty when it is outside), and its text. Raises CommandFailed."""
+    """The Dockerfile's path in the context (empty if it is outside or behind a link), and its text.
+
+    Raises CommandFailed.
+    """
     if not directory.is_dir():
         raise CommandFailed(f"cannot read {directory}: it is not a directory")
     if not path.is_file():
         raise CommandFailed(f"cannot read {path}: there is no such file (--file names another one)")
     found = os.path.relpath(path.absolute(), directory.absolute())
-    return "" if found.startswith("../") else found, read_content(str(path), "Dockerfile", LARGEST)
+    is_inside = not found.startswith("../") and path.resolve() == directory.resolve() / found
+    return found if is_inside else "", read_content(str(path), "Dockerfile", LARGEST)
 
 
 def _credentials(dockerfile: bytes, options: Options) -> dict[str, str]:

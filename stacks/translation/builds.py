@@ -14,7 +14,7 @@ from flota.stacks.translation.objects import data_of
 # Keys that are passed on, and those without effect here: descriptions, or options of other builders.
 _KNOWN = frozenset(
     {"args", "context", "dockerfile", "dockerfile_inline", "labels", "no_cache", "platforms", "pull", "secrets"}
-    | {"additional_contexts", "tags", "target"}
+    | {"additional_contexts", "ssh", "tags", "target"}
 )
 # Key → the only values that are allowed.
 _HARMLESS: Mapping[str, tuple[Any, ...]] = {
@@ -49,6 +49,8 @@ class Build:
     network: str = ""
     # Name → an absolute path or an address.
     contexts: Mapping[str, str] = field(default_factory=dict)
+    # Name → the socket of an SSH agent; empty for that of the command.
+    ssh_agents: Mapping[str, str] = field(default_factory=dict)
 
 
 def take_builds(project: Project) -> list[Build]:
@@ -102,6 +104,7 @@ def _build(name: str, image: str, given: Map, spot: Spot, project: Project) -> B
         dict(_secret(entry, spot.of(given, "secrets"), project) for entry in given.get("secrets", ())),
         given.get("network", ""),
         given.get("additional_contexts", {}),
+        given.get("ssh", {}),
     )
 
 

@@ -75,6 +75,13 @@ def _secrets(given: tuple[str, ...]) -> dict[str, bytes]:
     help="For RUN --mount=type=secret,id=NAME; or id=NAME,env=VARIABLE.",
 )
 @click.option(
+    "--ssh",
+    "agents",
+    multiple=True,
+    metavar="default|ID[=SOCKET]",
+    help="SSH agent for RUN --mount=type=ssh (default socket: $SSH_AUTH_SOCK).",
+)
+@click.option(
     "--build-context",
     "contexts",
     multiple=True,
@@ -97,6 +104,7 @@ async def build(
     no_cache: bool,
     platform: str,
     secrets: tuple[str, ...],
+    agents: tuple[str, ...],
     contexts: tuple[str, ...],
     network: str,
     quiet: bool,
@@ -114,11 +122,12 @@ async def build(
         no_cache=no_cache,
         platform=platform,
         secrets=_secrets(secrets),
+        ssh_agents=_pairs("--ssh", agents, environment=False),
         contexts=_pairs("--build-context", contexts, environment=False),
         network=network,
     )
     for name, value in options.contexts.items():
         if not value:
             raise BadFlag(f"invalid --build-context {name!r}: NAME=VALUE is needed")
-    dockerfile = Path(file) if file else directory / "Dockerfile"
+    dockerfile = Path(file) if file else None
     click.echo(await build_image(session, directory, dockerfile, options, quiet=quiet))

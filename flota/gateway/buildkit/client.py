@@ -267,4 +267,7 @@ def _entry(file: File) -> bytes:
         entry.type, entry.linkname = tarfile.LNKTYPE, file.target.lstrip("/")
     else:
         entry.size = file.size
+        # The only extended attribute that gets into an image.
+        if capability := file.xattrs.get("security.capability"):
+            entry.pax_headers = {"SCHILY.xattr.security.capability": capability.decode("utf-8", "surrogateescape")}
     return entry.tobuf(tarfile.PAX_FORMAT)

@@ -15,6 +15,7 @@ _BUILD = fields(
         "args": pairs(None),
         "labels": pairs(),
         "additional_contexts": pairs(),
+        "ssh": pairs(),
         **dict.fromkeys(("context", "dockerfile", "dockerfile_inline", "network", "target"), text),
         **dict.fromkeys(("no_cache", "privileged", "pull"), flag),
         **dict.fromkeys(("cache_from", "cache_to", "platforms", "tags"), unique_texts),
@@ -43,6 +44,9 @@ def build(folder: str) -> Reader:
         for name, given in list(further.items()):
             if not is_remote(given) and not given.startswith("service:"):
                 further[name] = absolute(given, folder)
+        agents = made.get("ssh", {})
+        for name, given in list(agents.items()):
+            agents[name] = given and absolute(given, folder)
         return made
 
     return read

@@ -1,6 +1,8 @@
 """`flota image build`: what of a directory goes to the node."""
 
 import io
+import os
+import stat
 import tarfile
 from pathlib import Path
 
@@ -51,7 +53,7 @@ def project(tmp_path: Path) -> Path:
 def test_the_context_is_a_tar_without_what_is_ignored(project: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "Dockerfile")))) as tar:
         assert sorted(tar.getnames()) == [
-            ".dockerignore", "Dockerfile", "empty", "link", "secrets/public", "src", "src/main",
+            ".dockerignore", "Dockerfile", "empty", "link", "secrets", "secrets/public", "src", "src/main",
         ]  # fmt: skip
         content = tar.extractfile("src/main")
         assert content is not None
@@ -95,9 +97,51 @@ def test_a_dockerfile_may_be_elsewhere(daemon: Daemon, flota: Flota, project: Pa
     assert flota("image", "build", "-f", str(project.parent / "Other"), str(project)).status == 0
     assert (daemon.agent.built.dockerfile, daemon.agent.built.dockerfile_text) == ("", b"FROM other")
     with tarfile.open(fileobj=io.BytesIO(daemon.agent.received)) as tar:
-        assert sorted(tar.getnames()) == ["empty", "link", "secrets/public", "src", "src/main"], (
+        assert sorted(tar.getnames()) == ["empty", "link", "secrets", "secrets/public", "src", "src/main"], (
             "nothing of the builder's"
         )
+
+
+@pytest.mark.parametrize("linked", [False, True])
+def test_a_dockerfile_elsewhere_has_its_own_list(daemon: Daemon, flota: Flota, project: Path, linked: bool) -> None:
+    file = project.parent / "Other"
+    file.write_text("FROM other")
+    if linked:
+        (project / "Linked").symlink_to(file)
+        file = project / "Linked"
+    Path(f"{file}.dockerignore").write_text("*\n!empty")
+    assert flota("image", "build", "-f", str(file), str(project)).status == 0
+    assert daemon.agent.built.dockerfile_text == b"FROM other"
+    with tarfile.open(fileobj=io.BytesIO(daemon.agent.received)) as tar:
+        assert tar.getnames() == ["empty"]
+
+
+def test_a_dockerfile_in_lower_case(daemon: Daemon, flota: Flota, project: Path) -> None:
+    (project / "Dockerfile").rename(project / "dockerfile")
+    assert flota("image", "build", str(project)).status == 0
+    assert daemon.agent.built.dockerfile == "dockerfile"
+
+
+def test_files_keep_what_docker_keeps(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (project / "secrets").chmod(0o700)
+    os.mknod(project / "socket", stat.S_IFSOCK | 0o600)
+    # Only root could set it.
+    monkeypatch.setattr(os, "getxattr", lambda path, name, follow_symlinks: b"\x01\xff")
+    with tarfile.open(fileobj=io.BytesIO(b"".join(tar_of(project, "")))) as tar:
+        assert tar.getmember("secrets").mode == 0o700
+        assert tar.getmember("socket").isreg()
+        assert tar.getmember("src/main").pax_headers["SCHILY.xattr.security.capability"] == "\x01\udcff"
+
+
+def test_ssh_agents(daemon: Daemon, flota: Flota, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent = project.parent / "agent"
+    os.mknod(agent, stat.S_IFSOCK | 0o600)
+    monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
+    assert "SSH_AUTH_SOCK is not set" in flota("image", "build", "--ssh", "default", str(project)).err
+    assert "with ssh-add" in flota("image", "build", "--ssh", f"a={project}/empty", str(project)).err
+    monkeypatch.setenv("SSH_AUTH_SOCK", str(agent))
+    assert flota("image", "build", "--ssh", "default", "--ssh", f"a={agent}", str(project)).status == 0
+    assert dict(daemon.agent.built.ssh_agents) == {"default": str(agent), "a": str(agent)}
 
 
 def test_bad_input(daemon: Daemon, flota: Flota, project: Path) -> None:

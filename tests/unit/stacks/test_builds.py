@@ -48,6 +48,7 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
               no_cache: "true"
               cache_from: [app]
               network: host
+              ssh: [default, other=agent]
           again: *web
         secrets: {token: {file: token}}
         """,
@@ -68,13 +69,14 @@ def test_all_that_can_be_said(tmp_path: Path) -> None:
         labels={"l": "2"},
         secrets={"token": b"t0k", "other": b"t0k"},
         network="host",
+        ssh_agents={"default": "", "other": f"{tmp_path}/agent"},
     )
 
 
 @pytest.mark.parametrize(
     ("build", "said"),
     [
-        ("{context: ., ssh: [default]}", "build.ssh: builds have no ssh: leave it out"),
+        ("{context: ., privileged: true}", "build.privileged: builds have no privileged: leave it out"),
         ("{context: ., network: front}", "build.network: builds have no network"),
         ("https://example.com/a.git", "build.context: only a folder of this machine can be built"),
         ("{platforms: [linux/amd64, linux/arm64]}", "build.platforms: a node builds for itself only"),
