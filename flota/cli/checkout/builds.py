@@ -73,6 +73,9 @@ def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
     for folder in folders:
         if within := [each for each in checkout.submodules if each.is_relative_to(folder.resolve())]:
             raise ComposeError(f"service {one.service} is built with {within[0]}: submodules are not fetched")
+    if one.ssh_agents:
+        # The repository could name any socket of the leader's node.
+        raise ComposeError(f"service {one.service}: a build from a repository has no ssh: leave it out")
     if one.network == "host" and not is_admin:
         raise ComposeError(f"service {one.service}: a build in the node's network needs the role admin")
 
@@ -89,8 +92,7 @@ def _digest(one: Build, top: Path) -> str:
     dockerfile = _dockerfile(one)
     if dockerfile.is_file():
         digest.update(dockerfile.read_bytes())
-    inside = os.path.relpath(dockerfile, one.context)
     for index, folder in enumerate(_folders(one)):
-        for part in tar_of(folder, "" if index or inside.startswith("../") else inside):
+        for part in tar_of(folder, "", None if index or one.inline else dockerfile):
             digest.update(part)
     return digest.hexdigest()

@@ -1,0 +1,31 @@
+"""Builds of a commit: what they may not have, and when an earlier image is taken."""
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from flota.cli.checkout.builds import _check, _digest
+from flota.stacks.errors import ComposeError
+from flota.stacks.translation.builds import Build
+
+
+def build_of(folder: Path) -> Build:
+    return Build("web", ("web",), str(folder), "", "", "", "", pull=False, no_cache=False)
+
+
+def test_a_repository_names_no_socket_of_the_node(tmp_path: Path) -> None:
+    checkout = SimpleNamespace(inside=lambda path: path, submodules=())
+    with pytest.raises(ComposeError, match="has no ssh"):
+        _check(replace(build_of(tmp_path), ssh_agents={"a": str(tmp_path / "agent")}), checkout, True)
+
+
+def test_the_digest_covers_what_the_list_of_a_dockerfile_elsewhere_lets_in(tmp_path: Path) -> None:
+    (tmp_path / "app").mkdir()
+    for name, text in {"D": "FROM scratch", "D.dockerignore": "", "app/.dockerignore": "f", "app/f": "1"}.items():
+        (tmp_path / name).write_text(text)
+    one = replace(build_of(tmp_path / "app"), dockerfile="../D")
+    before = _digest(one, tmp_path)
+    (tmp_path / "app/f").write_text("2")
+    assert _digest(one, tmp_path) != before
