@@ -8,10 +8,12 @@ import asyncio
 import ipaddress
 import re
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from flota.base.background import cancel, to_the_end
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, ResourceExhausted, Unavailable, Unsupported
@@ -30,7 +32,7 @@ from flota.worker.building.client import Client
 from flota.worker.building.executor import Executor
 from flota.worker.building.run_step import NETWORKS
 from flota.worker.building.steps import Build, Networks, in_thread
-from flota.worker.images.errors import as_api_errors
+from flota.worker.images.errors import FULL, as_api_errors
 from flota.worker.images.importing import name_of
 from flota.worker.images.platforms import MachinePlatform
 from flota.worker.images.store import ImageStore
@@ -41,6 +43,9 @@ from flota.worker.runtime.runtime import Runtime
 _NAME, _LARGEST_SECRET = re.compile(r"[A-Za-z0-9._:-]{1,200}"), 500 << 10
 _ULIMIT = re.compile(r"([a-z]+)=(-?\d{1,18})(?::(-?\d{1,18}))?")
 _NO_CHECKS = "the directive `check` has no effect: flota does not run Docker's build checks"
+_DISK_WAS_FULL = "the disk was full: unused images and cached steps are removed, and the build goes on"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -186,19 +191,25 @@ class Builder:
         try:
             with as_api_errors():
                 await self._images.make_room(for_build=True)
-                place.mkdir(mode=0o700)
-                _make_skeleton(place / "skeleton")
+                await self._with_room(client, lambda: in_thread(_make_place, place))
                 return await self._execute(spec, build)
-        except ResourceExhausted as error:
-            if not await self._images.free_space():
-                raise
-            raise ResourceExhausted(f"{error}; unused images and cached steps are removed now: build again") from None
         finally:
             await to_the_end(_end(build))
 
+    async def _with_room(self, client: Client, work: Callable[[], Awaitable[T]]) -> T:
+        """Do `work`; if it finds the disk full, once more after removing all that can be removed."""
+        try:
+            return await work()
+        except (OSError, ResourceExhausted) as error:
+            if (isinstance(error, OSError) and error.errno not in FULL) or not await self._images.free_space():
+                raise
+        await client.say(_DISK_WAS_FULL)
+        return await work()
+
     async def _execute(self, spec: BuildSpec, build: Build) -> Image:
         options, client, here = spec.options, build.client, MachinePlatform.here()
-        directories = await contexts.receive(client.requests, build.place, self._largest)
+        with_room = partial(self._with_room, client)
+        directories = await contexts.receive(client.requests, build.place, self._largest, with_room)
         if missing := [name for name, value in options.contexts.items() if not value and name not in directories]:
             raise InvalidArgument.of("build context", missing[0], "its files were not sent")
         text = await in_thread(contexts.take_dockerfile, options, directories[contexts.MAIN])
@@ -213,11 +224,13 @@ class Builder:
         if "error=true" in file.check.replace(" ", ""):
             await client.say(_NO_CHECKS)
         try:
-            draft = await executor.result(stages.target)
+            # Steps that were finished stay, and are not repeated.
+            draft = await self._with_room(client, lambda: executor.result(stages.target))
         except DockerfileError as error:
             raise FailedPrecondition(f"the build failed: {_printable(error)}") from None
         await client.say(f"{executor.prefix(stages.target)}COMMIT")
-        image = await self._images.store_built(draft.encode(options.labels), spec.names)
+        configuration = draft.encode(options.labels)
+        image = await self._with_room(client, lambda: self._images.store_built(configuration, spec.names))
         await client.say(image.id.removeprefix("sha256:"))
         return image
 
@@ -234,6 +247,12 @@ def _delete(path: Path) -> None:
             mounts.delete(path)
         else:
             path.unlink()
+
+
+def _make_place(place: Path) -> None:
+    _delete(place)
+    place.mkdir(mode=0o700)
+    _make_skeleton(place / "skeleton")
 
 
 def _make_skeleton(directory: Path) -> None:

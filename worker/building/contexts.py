@@ -2,7 +2,8 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO
@@ -14,6 +15,7 @@ from flota.specs.dockerfile.patterns import IGNORING, Ignored
 from flota.v1.local_pb2 import BuildImageRequest
 from flota.worker.building import archives, remote
 from flota.worker.building.client import Client
+from flota.worker.building.steps import in_thread
 from flota.worker.images.errors import FULL
 from flota.worker.runtime import mounts
 from flota.worker.runtime.rootfs_paths import resolve
@@ -24,22 +26,30 @@ LARGEST_CONTEXT = 8 << 30
 _DEFAULT_FILE = "Dockerfile"
 
 
-async def receive(requests: AsyncIterator[BuildImageRequest], place: Path, largest: int) -> dict[str, Path]:
-    """Unpack the contexts below `place`; their directories by name. Raises InvalidArgument, OSError."""
+async def receive(
+    requests: AsyncIterator[BuildImageRequest],
+    place: Path,
+    largest: int,
+    with_room: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]],
+) -> dict[str, Path]:
+    """Unpack the contexts below `place`; their directories by name. Raises InvalidArgument, OSError.
+
+    `with_room` does a piece of work, and may repeat it if the disk was full.
+    """
     found: dict[str, Path] = {}
     name: str | None = MAIN
     while name is not None:
         if name in found:
             raise InvalidArgument.of("build context", name, "it is sent twice")
         found[name] = directory = place / f"context-{len(found)}"
-        directory.mkdir()
-        directory.chmod(0o755)
+        size = 0
         with TemporaryFile(dir=place) as file:
             while (request := await anext(requests, None)) is not None and request.HasField("data"):
-                if file.tell() + len(request.data) > largest:
+                if size + len(request.data) > largest:
                     raise _too_large(largest)
-                await to_the_end(asyncio.to_thread(file.write, request.data))
-            await to_the_end(asyncio.to_thread(_unpack, file, directory, largest))
+                await with_room(partial(in_thread, _write, file, size, request.data))
+                size += len(request.data)
+            await with_room(partial(in_thread, _unpack, file, directory, largest))
         name = request.context if request is not None and request.HasField("context") else None
     return found
 
@@ -68,10 +78,19 @@ def _too_large(largest: int) -> InvalidArgument:
     return InvalidArgument(f"the context is too large: at most {largest} bytes are taken (see .dockerignore)")
 
 
+def _write(file: BinaryIO, offset: int, data: bytes) -> None:
+    done = 0
+    while done < len(data):
+        done += os.pwrite(file.fileno(), data[done:], offset + done)
+
+
 def _unpack(file: BinaryIO, directory: Path, largest: int) -> None:
-    file.flush()
+    if directory.exists():
+        mounts.delete(directory)
+    directory.mkdir()
+    directory.chmod(0o755)
     try:
-        if file.tell():
+        if file.seek(0, os.SEEK_END):
             archives.extract(file, directory, (0, 0), largest)
     except archives.TooLarge:
         raise _too_large(largest) from None

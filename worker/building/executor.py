@@ -1,6 +1,7 @@
 """Executes the stages of a Dockerfile that its target needs, one after the other."""
 
 import re
+import secrets
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -148,7 +149,7 @@ class Executor:
         name = context_name(name)
         address = self._addresses.get(name, "")
         if name not in self._directories and remote.is_remote(address):
-            place = self._build.place / f"context-{len(self._directories)}"
+            place = self._build.place / f"context-{secrets.token_hex(6)}"
             self._directories[name] = await contexts.fetch(address, place, self._client)
         return self._directories.get(name)
 

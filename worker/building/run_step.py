@@ -2,12 +2,14 @@
 
 import asyncio
 import os
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from flota.base.background import cancel, to_the_end
+from flota.rpc.errors import ResourceExhausted
 from flota.specs.dockerfile.mounts import RunMount, parse_mount
 from flota.specs.dockerfile.parser import Instruction, heredoc_of
 from flota.v1.network_options import BRIDGE, HOST, NONE
@@ -32,6 +34,8 @@ _HOSTNAME, _SCRIPTS, _AGENTS = "buildkitsandbox", "/dev/pipes", "/run/buildkit/s
 # Arguments that RUN gets without an ARG; they are in no key and no history.
 _PROXIES = ("http_proxy", "https_proxy", "ftp_proxy", "no_proxy", "all_proxy")
 _CHUNK = 32 << 10
+# Free bytes below which a command's failure is put down to the disk.
+_NO_ROOM = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -187,6 +191,8 @@ async def _execute(
             sandbox = replace(sandbox, hosts=(*sandbox.hosts, f"127.0.0.1 {wanted.hostname}"))
         container = Container(task, image, draft.snapshot.directories, sandbox, wanted.hostname, tuple(files))
         status = await space.run(container, list(placed.values()), build.client.write)
+    if status and shutil.disk_usage(build.place).free < _NO_ROOM:
+        raise ResourceExhausted(f"exit status {status}, and no space is left on this node")
     if status:
         raise ValueError(f"exit status {status}")
 

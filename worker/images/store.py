@@ -4,6 +4,7 @@ It puts together the parts that the package's docstring lists, and passes calls 
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
 _THREADS = 4
 _CONNECTIONS = 64
 PULL_LIMIT = 60.0
+# Seconds; see `free_space`.
+_JUST_FREED = 10.0
 # No image is removed automatically.
 NEVER = Rules(max_age=0, high=0)
 
@@ -88,6 +91,8 @@ class ImageStore:
         self._puller = Puller(self._registries, self._layers, self._platform, self._partial_blobs, self._adding.pulled)
         self._sources = Sources(self._index, self._registries, self._puller, self._platform)
         self._policy = PullPolicy(self._index, self._registries, self._sources, self._platform, self)
+        self._freeing = asyncio.Lock()
+        self._freed_at = -math.inf
         self._collecting: asyncio.Task[None] | None = None
         self.shared = SharedImages(self._index, self._layers, self._saving, self._puller.transfers.offers)
 
@@ -166,6 +171,7 @@ class ImageStore:
         `auth` is Docker's X-Registry-Auth, `report` gets progress messages, `platform` is this node's if None. Raises
         ImageNotFound, BadImage, InvalidArgument, PullRefused, RegistryUnavailable, ResourceExhausted.
         """
+        await self.make_room()
         return await self._sources.pull(reference, auth, report, platform)
 
     async def resolve(self, reference: str, auth: str = "") -> ResolveImageResponse:
@@ -260,6 +266,7 @@ class ImageStore:
 
         Raises BadImage, ResourceExhausted, Unavailable (the worker stops).
         """
+        await self.make_room()
         return await self._adding.load(data)
 
     async def import_image(self, options: ImportImageRequest.Options, data: AsyncIterator[bytes]) -> Image:
@@ -306,12 +313,19 @@ class ImageStore:
         await self._references.make_room(self._rules, for_build=for_build)
 
     async def free_space(self) -> bool:
-        """Remove all that can be removed from a disk that turned out to be full; whether there was anything."""
-        halves = await self._partial_blobs.collect(0)
-        if not await self._references.collect(replace(self._rules, high=1, low=0), urgent=True) and not halves:
-            return False
-        await self._layers.until_deleted()
-        return True
+        """Remove all that can be removed from a disk that turned out to be full; whether there was anything.
+
+        Several pulls and builds find the disk full together: what one of them has just removed counts for all.
+        """
+        now = asyncio.get_running_loop().time
+        async with self._freeing:
+            halves = await self._partial_blobs.collect(0)
+            # With `--image-disk 0` images are never removed for space.
+            rules = replace(self._rules, high=1, low=0) if self._rules.high else self._rules
+            if await self._references.collect(rules, urgent=bool(rules.high)) or halves:
+                await self._layers.until_deleted()
+                self._freed_at = now()
+            return now() - self._freed_at < _JUST_FREED
 
     async def remove(self, reference: str, force: bool = False) -> RemoveImageResponse:
         """Remove a name, and the image with its last one. Raises ImageNotFound, ImageInUse."""

@@ -1,12 +1,15 @@
 """Builds on a disk that has room for a few of them, and removal on one that is full."""
 
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from flota.rpc.errors import ResourceExhausted
+from flota.worker.images import gc_policy
 from flota.worker.images.garbage_collection import needs_unknown
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.index import Index
@@ -64,3 +67,26 @@ def test_a_full_disk_is_pruned_but_not_of_what_may_be_needed(small: Node) -> Non
     assert small.run(small.builder.prune_cache()) > 2 << 20
     index = Index.read(small.directory / "state/images/index.json")
     assert (len(index.images), len(index.layers), index.steps) == (1, 1, {})
+
+
+@pytest.mark.parametrize(
+    ("last", "size"),
+    [
+        ("RUN busybox head -c 4500000 /dev/urandom >big", 0),
+        ("COPY data copy", 3_500_000),
+        ("COPY data copy", 1_500_000),
+    ],
+    ids=["run", "context", "copy"],
+)
+def test_a_build_that_finds_the_disk_full_goes_on(small: Node, monkeypatch, last: str, size: int) -> None:
+    """Below the high mark, so that nothing is removed beforehand."""
+    monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
+    monkeypatch.setattr(gc_policy.Disk, "surplus", lambda disk, rules: disk.used * (rules.high == 1))
+    while shutil.disk_usage(small.directory / "state").free > 4_200_000:
+        small.build("FROM busybox\nCOPY data /", {"data": os.urandom(900_000)})
+    built = small.build(f"FROM busybox\nWORKDIR app\nRUN date >slow\n{last}", {"data": os.urandom(size)})
+    assert "the disk was full" in built.output
+    assert (built.config["WorkingDir"], len(built.files)) == ("/app", 3)
+    with pytest.raises(ResourceExhausted, match="exit status 1, and no space is left"):
+        small.build("FROM busybox\nRUN cat /dev/zero >big")
+    assert small.left() == []

@@ -74,7 +74,7 @@ async def test_a_pull_that_finds_the_disk_full_makes_room_and_tries_again(
 ) -> None:
     """What a task pulls takes the place of what no task needs any longer, never of what one needs."""
     monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
-    store = ImageStore(small_disk / "collected", pull_limit=60)
+    store = ImageStore(small_disk / "collected", pull_limit=60, rules=gc_policy.Rules(high=100, low=99))
     await store.start()
     try:
         names = [f"{registry.address}/room/{number}:1" for number in range(2)]
@@ -89,5 +89,34 @@ async def test_a_pull_that_finds_the_disk_full_makes_room_and_tries_again(
         store.release("task")
         second = await store.provide(names[1])
         assert [one.id for one in store.images()] == [second.id]
+    finally:
+        await store.stop()
+
+
+async def test_space_that_one_has_freed_counts_for_all(small_disk: Path, registry: Registry, monkeypatch) -> None:
+    monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
+    store = ImageStore(small_disk / "together", rules=gc_policy.Rules(high=20, low=10))
+    await store.start()
+    try:
+        assert not await store.free_space()
+        for name in ("first", "second"):
+            registry.push(image(1_100_000), f"{name}:1")
+            pulled = await store.pull(f"{registry.address}/{name}:1")
+        assert [one.id for one in store.images()] == [pulled.id], "a pull by hand makes room, too"
+        assert await asyncio.gather(store.free_space(), store.free_space()) == [True, True]
+    finally:
+        await store.stop()
+
+
+async def test_a_node_that_is_never_to_remove_images_keeps_them(
+    small_disk: Path, registry: Registry, monkeypatch
+) -> None:
+    monkeypatch.setattr(gc_policy, "MOMENT", -1.0)
+    store = ImageStore(small_disk / "never", rules=gc_policy.Rules(high=0))
+    await store.start()
+    try:
+        registry.push(image(1000), "kept:1")
+        await store.pull(f"{registry.address}/kept:1")
+        assert (await store.free_space(), len(store)) == (False, 1)
     finally:
         await store.stop()
