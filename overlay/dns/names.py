@@ -6,6 +6,7 @@ On a network a service `web` of stack `shop` (service name `shop_web`, alias `we
     tasks.shop_web, tasks.web         its ready tasks
     shop_web.3, web.3                 the ready task in slot 3; without one, the task that starts there
     node-3 (the task's hostname)      likewise, among the tasks with that hostname; the names above take precedence
+                                      while they have a ready task
     shop_web.3.ID (the task's name)   that task, ready or not; a container without a service only while it is ready
     each of these with .NETWORK       the same, should a name be on several of the asker's networks
 
@@ -58,6 +59,9 @@ class NameTable:
         """Addresses of a name in lower case; () if nothing is ready behind it, None if the name is unknown."""
         self._take_changes()
         virtual, tasks = self._virtual.get(name), self._tasks.get(name)
+        if tasks is not None and name in self._starting_hosts and not _all(tasks):
+            # A member of a cluster whose hostname is its service's name: nothing is behind the service's address yet.
+            return _all(self._starting_hosts[name])
         if virtual:
             addresses = tuple(sorted({address for of in virtual.values() for address in of}))
             if addresses:

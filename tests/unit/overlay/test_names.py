@@ -222,3 +222,16 @@ def test_hostnames_and_slots_lead_to_a_starting_task_until_one_is_ready() -> Non
     for peer in (starting, ready):
         table.change_peer(peer, None)
     assert (table.host("node-1"), table.lookup("web.1")) == (None, None)
+
+
+def test_a_hostname_that_is_the_services_name_leads_to_its_task_until_that_is_ready() -> None:
+    table, starting, ready = NameTable(), a_peer(1, ready=False), a_peer(1)
+    starting.starting = True
+    starting.hostname = ready.hostname = "web"
+    table.add_service(
+        NetworkService(service_id="s1", service_name="shop_web", aliases=["web"], virtual_ip="10.0.1.9/24")
+    )
+    table.change_peer(None, starting)
+    assert (table.lookup("web"), table.lookup("shop_web")) == (("10.0.1.2",), ("10.0.1.9",))
+    table.change_peer(starting, ready)
+    assert table.lookup("web") == ("10.0.1.9",)
