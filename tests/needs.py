@@ -34,6 +34,7 @@ TOOLS: dict[str, Path | str] = {
     "journald": "/lib/systemd/systemd-journald",
     "libfiu": CACHE / "fiu/fiu_posix_preload.so",
     "libusrsctp": CACHE / "usrsctp/libusrsctp.so",
+    "mkfs.btrfs": "mkfs.btrfs",
     "mkfs.ext4": "mkfs.ext4",
     "mkfs.xfs": "mkfs.xfs",
     "pebble": CACHE / "pebble/pebble",

@@ -21,7 +21,7 @@ from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
 from flota.worker.runtime import mounts
-from flota.worker.transfer import journal, sessions
+from flota.worker.transfer import fallback, journal, sessions
 from flota.worker.volumes import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
 
 _log = structlog.get_logger("volumes")
@@ -102,9 +102,8 @@ class Copies:
     async def _prepare(self, request: ReceiveVolumeRequest) -> None:
         name = copy_name(request.name)
         copy = self._plain(name, as_copy=True)
-        is_other = copy is not None and bool(request.created) and copy.created != request.created
-        if copy is not None and (copy.epoch > request.epoch or (is_other and copy.serial)):
-            # It is of an earlier volume of this name, or newer than the sender: it may be all that is left of either.
+        if copy is not None and self._is_irreplaceable(copy, request):
+            await sessions.replay(self.volumes.directory / name)
             await self._rename(copy, self._free_name(request.name, copy.epoch), copy_of="")
             copy = None
         created = request.created or datetime.now(UTC).isoformat()
@@ -113,22 +112,38 @@ class Copies:
             await asyncio.to_thread(self.volumes.create_files if copy is None else self.volumes.write, wanted)
             self.volumes.changed()
 
+    def _is_irreplaceable(self, copy: Volume, request: ReceiveVolumeRequest) -> bool:
+        """Whether it is of an earlier volume of this name, or has writes that the sender lacks."""
+        is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
+        is_other = bool(request.created) and copy.created != request.created
+        was_passed_over = copy.epoch == request.promoted_epoch and copy.serial > request.promoted_serial > 0
+        return copy.epoch > request.epoch or (is_other and is_whole) or was_passed_over
+
     async def adopt(self, request: AdoptCopyRequest) -> str:
         """Make the copy the volume. Returns the new name of a volume that was in the way."""
         name, state = request.name, (request.epoch, request.serial)
         check_name(name)
         new_state = (request.new_epoch or request.epoch + 1, request.serial)
+        is_promotion = bool(request.new_epoch)
+        there = self.volumes.get(name)
+        if is_promotion and there is not None and (there.copy_of or there.serial > MOVE_SERIALS):
+            # An adoption was interrupted, or was that of a move that has failed.
+            undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
+            await self.retire(undo)
         async with self._copy_alone(name), self.volumes.lock(name):
             there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
             if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
                 copy, there = there, None
-            elif copy is not None and await self._release(copy.name, request.serial):
+            elif copy is not None and (
+                await self._release(copy.name, request.serial)
+                or (is_promotion and fallback.exists(self.volumes.directory / copy.name))
+            ):
                 await sessions.replay(self.volumes.directory / copy.name)
                 copy = self._plain(copy.name, as_copy=True)
             if copy is None or not copy.serial:
                 raise FailedPrecondition(f"this node has no whole copy of volume {name}")
             # A round of copies may have come after the one that the managers know.
-            is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and request.serial < MOVE_SERIALS
+            is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and is_promotion
             if copy.name != name and (copy.epoch, copy.serial) != state and not is_later:
                 raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
             aside = await self._set_aside(there) if there is not None else ""
@@ -151,17 +166,28 @@ class Copies:
                 return
             if (older := self._plain(copy_name(name), as_copy=True)) is not None:
                 await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
+            if request.undo:
+                # After a promotion that was not committed, the managers still count on this state.
+                serial = volume.serial if volume.serial <= MOVE_SERIALS else 0
+            else:
+                serial = request.serial
+                await self.discard_fallback(name)
             # The record first: from then on no container can mount it.
-            volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=request.serial)
+            volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
             await asyncio.to_thread(self.volumes.write, volume)
             await self._rename(volume, copy_name(name))
+
+    async def discard_fallback(self, name: str) -> None:
+        """For a volume whose home this node is: free the room of the copy that it has taken the place of."""
+        await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
 
     def _may_retire(self, request: RetireVolumeRequest) -> bool:
         volume = self.volumes.get(request.name)
         if volume is None or not request.undo:
             return volume is not None and volume.epoch <= request.epoch
         is_untouched = not (self.volumes.directory / request.name / "users").exists()
-        return bool(volume.copy_of) or (is_untouched and volume.serial > 0 and volume.epoch == request.epoch + 1)
+        is_meant = volume.serial > 0 and request.serial in (0, volume.serial) and volume.epoch == request.epoch + 1
+        return bool(volume.copy_of) or (is_untouched and is_meant)
 
     async def set_aside(self, name: str, epoch: int) -> str:
         """Rename the volume of a former home, up to `epoch`, to NAME.diverged-EPOCH; returns that name, or ""."""

@@ -135,7 +135,9 @@ def cluster_options(function: F) -> F:
             help="Address that one healthy node holds; can be repeated, replaces the current ones; '' = none.",
         ),
         click.option(
-            "--volume-move-bwlimit", metavar="SIZE", help="Bytes a second for each move of a volume; 0 = no limit (0)."
+            "--volume-move-bwlimit",
+            metavar="SIZE",
+            help="Bytes a second for each move or copy of a volume; 0 = no limit (0).",
         ),
         click.option(
             "--volume-on-loss",

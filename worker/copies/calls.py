@@ -46,11 +46,13 @@ class RoundCalls:
         with as_api_errors():
             for volume in request.volumes:
                 self._copies.source(volume.name, volume.epoch)
+                await self._copies.discard_fallback(volume.name)
+            rate = request.bytes_per_second
             async with AsyncExitStack() as stack:
                 shadow = await stack.enter_async_context(self._shadows.kept([one.name for one in request.volumes]))
                 senders = {
                     target.node_id: [
-                        await stack.enter_async_context(sessions.sending(self._identity(), path, peer))
+                        await stack.enter_async_context(sessions.sending(self._identity(), path, peer, rate))
                         for path, peer in zip(shadow.paths, target.peers, strict=True)
                     ]
                     for target in request.targets

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from flota.worker.copies.freeze import Freeze
-from flota.worker.copies.mirror import Mirror
 from flota.worker.transfer import helper
 from flota.worker.transfer.helper import Order
+from flota.worker.transfer.mirror import Mirror
 
 _MOST_PASSES = 3
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from typing import Any
 
 from flota.rpc.auth.identity import Identity
@@ -24,6 +24,7 @@ from flota.v1.volume_transfers_pb2 import (
 from flota.worker.images.store import ImageStore
 from flota.worker.runtime.container import BadContainer
 from flota.worker.transfer import sessions, system, tree
+from flota.worker.transfer.mirror import has_reflinks
 from flota.worker.volume_copies import Copies, copy_name
 from flota.worker.volumes import Volumes
 
@@ -46,12 +47,15 @@ class TransferCalls:
         directory = self._volumes.directory
         free_bytes, free_files = system.room(directory if directory.exists() else directory.parent)
         answer = MeasureVolumesResponse(free_bytes=free_bytes, free_files=free_files)
+        with suppress(OSError):
+            answer.has_reflinks = has_reflinks(directory)
         for name in names:
             for uses, local_name in ((answer.volumes, name), (answer.copies, copy_name(name))):
                 if (volume := self._volumes.get(local_name)) is None:
                     continue
                 use = uses[name]
                 use.created, use.obstacle = volume.created, self._copies.obstacle(volume, local_name != name)
+                use.epoch, use.serial = volume.epoch, volume.serial
                 use.labels.update(volume.labels)
                 use.users.extend(sorted(self._volumes.users(local_name)))
                 if not use.obstacle:

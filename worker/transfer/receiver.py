@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from flota.v1.volume_moves import MOVE_SERIALS
-from flota.worker.transfer import frames, helper, journal, system
+from flota.worker.transfer import fallback, frames, helper, journal, system
 from flota.worker.transfer.applier import Applier
 from flota.worker.transfer.connection import Connection
 from flota.worker.transfer.differ import scan
@@ -28,7 +28,7 @@ _FILE_BYTES = 4096
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """An order without a sender only finishes an interrupted pass."""
+    """An order without a sender only gives the copy its last whole state."""
     order = next_order()
     directory = Path(order["directory"])
     if order["sender_id"]:
@@ -41,8 +41,14 @@ def main(next_order: Callable[[], Order]) -> None:
             helper.say(error=helper.words(error))
             _refuse(connection, helper.words(error))
     else:
-        journal.replay(directory)
+        recover(directory)
         helper.say(done=True)
+
+
+def recover(directory: Path) -> None:
+    """Finish a staged pass that was interrupted, or take back the passes of a move."""
+    journal.replay(directory)
+    fallback.restore(directory)
 
 
 def _listen(host: str) -> socket.socket:
@@ -89,10 +95,15 @@ def _refuse(connection: Connection, why: str) -> None:
 
 
 class Passes:
-    """Stores the passes of one sender in a copy. `whole` and `held`: see ReceiveVolumeRequest."""
+    """Stores the passes of one sender in a copy. `whole`, `held` and `recorded`: see ReceiveVolumeRequest."""
 
-    def __init__(self, directory: Path, epoch: int, whole: bool, held: bool) -> None:
-        journal.replay(directory)
+    def __init__(self, directory: Path, epoch: int, whole: bool, held: bool, recorded: bool) -> None:
+        if whole:
+            recover(directory)
+        else:
+            journal.replay(directory)
+            fallback.finish_restoring(directory)
+            (fallback.keep if recorded else fallback.discard)(directory)
         self.applier = Applier(directory / "_data", scan(directory / "_data"))
         self._directory, self._epoch, self._whole, self._held = directory, epoch, whole, held
         self._held_serial = 0
@@ -114,7 +125,7 @@ class Passes:
 
 
 def _receive(connection: Connection, directory: Path, order: Order) -> None:
-    passes = Passes(directory, order["epoch"], order["whole"], order["held"])
+    passes = Passes(directory, order["epoch"], order["whole"], order["held"], order["recorded"])
     _tell(connection, passes.applier.index)
     while True:
         try:

@@ -132,11 +132,12 @@ async def receiving(
     async with _helper(
         "receiver", identity=str(identity.directory), directory=str(directory), host=host, token=peer.token,
         sender_id=request.sender_node_id, epoch=request.epoch, whole=request.whole, held=request.held,
+        recorded=bool(request.recorded_serial),
     ) as helper:  # fmt: skip
         yield Receiver(helper, peer)
 
 
 async def replay(directory: Path) -> None:
-    """Finish a staged pass that was interrupted. Raises Unavailable, OSError."""
+    """Give a copy its last whole state, after an interrupted pass or a failed move. Raises Unavailable, OSError."""
     async with _helper("receiver", directory=str(directory), sender_id="") as helper:
         await helper.answer()

@@ -39,6 +39,8 @@ class Copies:
         # Calls of nodes, which must not hold up the other volumes.
         self._calls: dict[Hashable, asyncio.Task[None]] = {}
         self._promoting = asyncio.Lock()
+        # Ids of the homes whose copy is being adopted: a round would take that back.
+        self._promoted: set[str] = set()
 
     def groups(self) -> list[plan.Group]:
         """All volumes that are to be copied."""
@@ -84,7 +86,7 @@ class Copies:
         if (rounds := self._rounds.get(group.key)) is None:
             rounds = self._rounds[group.key] = Rounds(self._store, self._clock, self._nodes, group)
         holders = plan.copy_holders(group, self._store, now, rounds.failing)
-        await rounds.follow(group, holders)
+        await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
         self._fail_over(group, now)
         text = plan.trouble(group, self._store, holders, rounds.fault, rounds.since, now)
         if refusal := self._refusals.get(group.key):
@@ -115,9 +117,13 @@ class Copies:
         async with self._promoting:
             await self._store.catch_up()
             chosen = choose()
-            for home in chosen.homes:
-                await self._nodes.adopt(home, chosen.copy)
-            await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
+            self._promoted = {home.id for home in chosen.homes}
+            try:
+                for home in chosen.homes:
+                    await self._nodes.adopt(home, chosen.copy)
+                await self._store.update(lambda tx: promotion.promote(tx, chosen, unattended, self._clock.now()))
+            finally:
+                self._promoted = set()
         _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.copy.hostname)
         return chosen
 

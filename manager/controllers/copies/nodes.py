@@ -9,6 +9,7 @@ from flota.base.background import cancel
 from flota.manager.nodecalls import NodeCalls
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
+from flota.v1.volume_moves import newest_state, recorded_serial
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
@@ -27,8 +28,8 @@ _PATIENCE = 300.0
 class Link(Protocol):
     """The connections from a home to the nodes with its copies."""
 
-    async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundOutcome:
-        """Take one state of the volumes, and send it. Raises FlotaError."""
+    async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float, rate: int) -> RoundOutcome:
+        """Take one state of the volumes, and send it at `rate` bytes a second; 0 = no limit. Raises FlotaError."""
         ...
 
 
@@ -48,16 +49,11 @@ class CopyNodes(Protocol):
         ...
 
 
-def recorded_serial(home: VolumeHome, node_id: str) -> int:
-    """Of the node's copy; 0 if the store knows of none."""
-    return next((copy.serial for copy in home.copies if copy.node_id == node_id), 0)
-
-
 def round_request(homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundRequest:
     """Without its targets."""
     request = RoundRequest(serial=serial, pause_seconds=pause)
     for home in homes:
-        newest = max(((copy.epoch, copy.serial) for copy in home.copies), default=(0, 0))
+        newest = newest_state(home)
         request.volumes.add(name=home.name, epoch=home.epoch, copied_epoch=newest[0], copied_serial=newest[1])
     return request
 
@@ -95,6 +91,7 @@ class CalledNodes:
         request = ReceiveVolumeRequest(
             name=home.name, home_id=home.id, epoch=home.epoch, sender_node_id=home.node_id, whole=True,
             labels=use.labels, created=use.created, held=held, recorded_serial=recorded_serial(home, node_id),
+            promoted_epoch=home.promoted.epoch, promoted_serial=home.promoted.serial,
         )  # fmt: skip
         answers = self._calls.call(node_id, f"{_TRANSFERS}ReceiveVolume", _only(request.SerializeToString()))
         await stack.enter_async_context(aclosing(answers))
@@ -138,10 +135,11 @@ class _CalledLink:
         while True:
             yield await self._requests.get()
 
-    async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float) -> RoundOutcome:
+    async def round(self, homes: Sequence[VolumeHome], serial: int, pause: float, rate: int) -> RoundOutcome:
         outcome = RoundOutcome()
         if self.targets:
             request = round_request(homes, serial, pause)
+            request.bytes_per_second = rate
             request.targets.extend(self.targets)
             self._requests.put_nowait(request.SerializeToString())
             outcome = RoundOutcome.FromString(await _next(self._answers))

@@ -69,7 +69,7 @@ def common_copies(homes: Iterable[VolumeHome]) -> list[VolumeCopy]:
 
 
 def move_target(home: VolumeHome) -> str:
-    """The node whose copy a move is overwriting with states that are not whole; empty if there is none."""
+    """The node that gets the passes of a move, and no rounds meanwhile; empty if there is none."""
     return home.move.target_id if home.move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING) else ""
 
 
@@ -156,6 +156,8 @@ def trouble(group: Group, tables: ReadTables, holders: list[Node], fault: str, s
         return ""
     if why := why_no_round(group, tables):
         return why
+    if len(holders) < wanted and any(map(move_target, group.homes)):
+        return "it is being moved to a node that has a copy, or would get one"
     if len(holders) < wanted:
         return f"{wanted} other nodes are needed that are active and may run the service; there are {len(holders)}"
     if silent := [node.description.hostname for node in holders if not is_ready(node)]:
@@ -208,13 +210,17 @@ def set_trouble(tx: Transaction, group: Group, text: str) -> None:
             tx.update(written)
 
 
+def is_wanted_copied(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether a writer of the volume may ask for copies of it."""
+    writers = filter(None, map(tables.services.by_name, home.writers))
+    mounts = (mount for writer in writers for mount in writer.spec.task.container.mounts if is_copied(mount))
+    return any("{{" in mount.source or mount.source == home.name for mount in mounts)
+
+
 def is_copied_no_longer(home: VolumeHome, tables: ReadTables) -> bool:
     """Whether the home has copies that its writers do not ask for. Without a writer they are kept in mind."""
-    writers = list(filter(None, map(tables.services.by_name, home.writers)))
-    mounts = [mount for writer in writers for mount in writer.spec.task.container.mounts if is_copied(mount)]
-    if any("{{" in mount.source or mount.source == home.name for mount in mounts):
-        return False
-    return bool(writers and home.copies)
+    has_writer = any(tables.services.by_name(writer) is not None for writer in home.writers)
+    return has_writer and bool(home.copies) and not is_wanted_copied(home, tables)
 
 
 def tidy(tx: Transaction, home_id: str) -> None:

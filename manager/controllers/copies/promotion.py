@@ -141,7 +141,8 @@ def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
     written.former_homes.add(node_id=home.node_id, hostname=home.hostname, epoch=home.epoch)
     del written.copies[:]
     # A newer copy has writes that the volume will never have.
-    written.copies.extend(one for one in home.copies if one.node_id != copy.node_id and one.serial <= copy.serial)
+    older = (one for one in home.copies if (one.epoch, one.serial) <= (copy.epoch, copy.serial))
+    written.copies.extend(one for one in older if one.node_id != copy.node_id)
     return written
 
 

@@ -15,6 +15,7 @@ from flota.manager.store import Store, StoreError
 from flota.rpc.errors import FlotaError
 from flota.specs.volume_copies import every, pause
 from flota.v1.objects_pb2 import Node
+from flota.v1.volume_moves import MOVE_SERIALS
 
 _log = structlog.get_logger("copies")
 # Seconds after a failure; they double up to the period. And between two rounds at least.
@@ -37,7 +38,7 @@ class Rounds:
         self._holders: list[Node] = []
         self._targets: dict[str, Node] = {}
         self._running: asyncio.Task[None] | None = None
-        self._serial = 0
+        self._serial = self._rate = 0
         self._failures = Counter[str]()
         self._avoided_until: dict[str, float] = {}
 
@@ -53,9 +54,10 @@ class Rounds:
         is_possible = not plan.why_no_round(group, self._store) and not any(map(plan.is_handed_over, group.homes))
         ready = [node for node in holders if plan.is_ready(node) and not plan.is_retiring(node, group)]
         targets = {node.id: node for node in ready if is_possible}
-        if targets.keys() != self._targets.keys() or group.mount != self._group.mount:
+        rate = cluster.spec.volume_move_rate if (cluster := self._store.cluster) is not None else 0
+        if targets.keys() != self._targets.keys() or group.mount != self._group.mount or rate != self._rate:
             await self.stop()
-        self._group, self._holders, self._targets = group, holders, targets
+        self._group, self._holders, self._targets, self._rate = group, holders, targets, rate
         if targets and self._running is None:
             self._running = asyncio.create_task(self._run(), name=f"copies of {group.homes[0].name}")
 
@@ -98,11 +100,16 @@ class Rounds:
     async def _round(self, link: Link) -> bool:
         """One round, and the wait for the next. False if the link has to be made anew."""
         group, time = self._stored(), asyncio.get_running_loop().time
-        recorded = max((copy.serial for home in group.homes for copy in home.copies), default=0)
+        if any(plan.move_target(home) in self._targets for home in group.homes):
+            # A round tells the node that the one before was recorded, and none is for a move's target.
+            return False
+        recorded = max(
+            (one.serial for home in group.homes for one in home.copies if one.serial < MOVE_SERIALS), default=0
+        )
         # The store's index rises from leader to leader, also when no round could be recorded.
         self._serial = serial = max(self._serial, recorded, self._store.index) + 1
         began, at = time(), self._clock.now()
-        outcome = await link.round(group.homes, serial, pause(group.mount))
+        outcome = await link.round(group.homes, serial, pause(group.mount), self._rate)
         faults = (f"{self._targets[id].description.hostname}: {why}" for id, why in sorted(outcome.faults.items()))
         self.fault = outcome.no_state or "; ".join(faults)
         if outcome.no_state:

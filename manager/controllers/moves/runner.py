@@ -22,7 +22,7 @@ from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeHome, VolumeMove
-from flota.v1.volume_moves import MOVE_SERIALS
+from flota.v1.volume_moves import MOVE_SERIALS, recorded_serial
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     PassProgress,
@@ -53,6 +53,8 @@ class Runner:
         self._store, self._clock, self._nodes, self._rng = store, clock, nodes, rng
         self._waiters: set[asyncio.Event] = set()
         self._adopted: list[VolumeHome] = []
+        # Of the last pass. Only that very pass may be adopted, and only that adoption undone.
+        self._serial = 0
         # Who had the volumes after the last pass, and one of them for which the tasks would stop in vain.
         self._users: list[str] = []
         self._stranger = ""
@@ -74,7 +76,8 @@ class Runner:
                 _log.warning("a volume was not moved", move=move.id, reason=why)
                 await self._write(lambda tx: writes.fail(tx, move, why, self._clock.now()))
         if self._phase() == VolumeMove.PHASE_ARRIVED:
-            left = await self._retire_source()
+            if not (left := await self._retire_source()):
+                await self._write(lambda tx: writes.record_source(tx, move))
             step = await self._until(Action.FINISH, Action.NOTHING)
             await self._write(lambda tx: writes.finish(tx, move, step.why or left, not left, self._clock.now()))
         elif self._phase() == VolumeMove.PHASE_FAILED:
@@ -104,8 +107,7 @@ class Runner:
                     await self._round(passes, 0)
                 else:
                     await self._until(Action.STOP, Action.HAND_OVER)
-            # Only this very pass may be adopted.
-            serial = MOVE_SERIALS + self._rng.randrange(MOVE_SERIALS)
+            self._serial = serial = MOVE_SERIALS + self._rng.randrange(1, MOVE_SERIALS)
             await self._round(passes, serial)
             for home in group.homes:
                 await self._adopt(home, serial)
@@ -128,7 +130,8 @@ class Runner:
             use = measured.volumes[home.name]
             request = ReceiveVolumeRequest(
                 name=home.name, home_id=home.id, epoch=home.epoch, sender_node_id=move.source_id,
-                labels=use.labels, created=use.created,
+                labels=use.labels, created=use.created, recorded_serial=recorded_serial(home, move.target_id),
+                promoted_epoch=home.promoted.epoch, promoted_serial=home.promoted.serial,
             )  # fmt: skip
             transfer = self._nodes.transfer(move.target_id, request, move.bytes_per_second)
             passes.append(await stack.enter_async_context(transfer))
@@ -197,7 +200,7 @@ class Runner:
         return remark
 
     async def _retire(self, node_id: str, home: VolumeHome, undo: bool) -> str:
-        epoch, serial = self._move.epochs[home.id], 0 if undo else MOVE_SERIALS
+        epoch, serial = self._move.epochs[home.id], self._serial if undo else MOVE_SERIALS
         request = RetireVolumeRequest(name=home.name, home_id=home.id, epoch=epoch, serial=serial, undo=undo)
         try:
             async with asyncio.timeout(_RENAME_LIMIT):

@@ -10,7 +10,7 @@ from flota.manager.scheduler.node_snapshot import Picture
 from flota.manager.store import ReadTables
 from flota.specs.syntax.units import format_size
 from flota.v1.objects_pb2 import Node, Task
-from flota.v1.volume_moves import is_moving
+from flota.v1.volume_moves import is_moving, newest_state, recorded_serial
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 
@@ -62,7 +62,7 @@ def misfit(group: Group, node: Node, picture: Picture, tables: ReadTables) -> st
 def in_order(group: Group, picture: Picture, tables: ReadTables) -> list[Node]:
     """All other nodes, the best first: one with a copy, with few tasks.
 
-    Last come the target of two failures, and the node with the only whole copy, which would be none during the move.
+    Last come the target of two failures, and the node with the only whole copy: the source is about to leave.
     """
     last = group.homes[0].move
     avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
@@ -88,6 +88,9 @@ def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> s
             return obstacle
         if user := stranger(group, source.volumes[name].users, tables):
             return f"volume {name} is used by {user}, which cannot move with it"
+    for home in group.homes:
+        if (source.volumes[home.name].epoch, source.volumes[home.name].serial) < newest_state(home):
+            return f"volume {home.name} is older there than its copy, which it would replace"
     return ""
 
 
@@ -116,6 +119,12 @@ def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promise
     if files > target.free_files:
         return f"too little room: {files} inodes are needed, {target.free_files} are free"
     return ""
+
+
+def kept_for_promotion(group: Group, node_id: str, target: MeasureVolumesResponse) -> int:
+    """The room that the node needs to keep its copies whole beside the move's passes."""
+    kept = (home.name for home in group.homes if recorded_serial(home, node_id) and home.name in target.copies)
+    return 0 if target.has_reflinks else sum(target.copies[name].bytes for name in kept)
 
 
 def promised_to(node_id: str, group: Group, tables: ReadTables) -> int:

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from random import Random
 
 from flota.manager.clock import timestamp
+from flota.manager.controllers.copies.plan import is_wanted_copied
 from flota.manager.controllers.moves.decide import Action, decide, homes_in
 from flota.manager.controllers.moves.groups import Group, group_of, is_wanted
 from flota.manager.controllers.moves.targets import name_of
@@ -15,7 +16,7 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import TaskState
-from flota.v1.volume_moves import is_moving, is_unfinished
+from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 
 _LONGEST_ERROR = 500
 
@@ -88,6 +89,22 @@ def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
     for home in homes_in(move, tx):
         changed = _with(home, _in_phase(home.move, VolumeMove.PHASE_ARRIVED, now))
         changed.node_id, changed.hostname, changed.epoch = target.id, name_of(target.id, tx), home.epoch + 1
+        del changed.copies[:]
+        changed.copies.extend(copy for copy in home.copies if copy.node_id != target.id)
+        tx.update(changed)
+
+
+def record_source(tx: Transaction, move: VolumeMove) -> None:
+    """The source's directories are copies now. Until the first round they may be the only ones."""
+    for home in homes_in(move, tx):
+        epoch = move.epochs[home.id]
+        if home.epoch != epoch + 1 or not is_wanted_copied(home, tx) or recorded_serial(home, move.source_id):
+            continue
+        changed, hostname = _with(home, home.move), name_of(move.source_id, tx)
+        changed.copies.add(
+            node_id=move.source_id, hostname=hostname, epoch=epoch, serial=MOVE_SERIALS, taken_at=home.move.since
+        )
+        changed.copies.sort(key=lambda copy: (-copy.epoch, -copy.serial))
         tx.update(changed)
 
 
@@ -139,10 +156,6 @@ def _with(home: VolumeHome, move: VolumeMove) -> VolumeHome:
     changed = VolumeHome()
     changed.CopyFrom(home)
     changed.move.CopyFrom(move)
-    if is_unfinished(move):
-        # Passes beside a running task leave no whole state there.
-        del changed.copies[:]
-        changed.copies.extend(copy for copy in home.copies if copy.node_id != move.target_id)
     return changed
 
 

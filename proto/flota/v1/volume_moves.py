@@ -23,3 +23,13 @@ def outlasts_drain(home: VolumeHome) -> bool:
     move = home.move
     will_retry = move.phase == VolumeMove.PHASE_FAILED and move.cause == VolumeMove.CAUSE_DRAIN
     return move.source_id == home.node_id and bool(move.target_id) and (is_moving(home) or will_retry)
+
+
+def recorded_serial(home: VolumeHome, node_id: str) -> int:
+    """Of the node's copy; 0 if the store knows of none."""
+    return next((copy.serial for copy in home.copies if copy.node_id == node_id), 0)
+
+
+def newest_state(home: VolumeHome) -> tuple[int, int]:
+    """Epoch and serial of the newest copy. A directory that does not descend from it must not be sent."""
+    return max(((copy.epoch, copy.serial) for copy in home.copies), default=(0, 0))

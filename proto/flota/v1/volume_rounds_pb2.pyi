@@ -78,9 +78,12 @@ class RoundRequest(_message.Message):
     TARGETS_FIELD_NUMBER: _builtins.int
     SERIAL_FIELD_NUMBER: _builtins.int
     PAUSE_SECONDS_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     serial: _builtins.int
     pause_seconds: _builtins.float
     """The longest freeze of the writers."""
+    bytes_per_second: _builtins.int
+    """For each target; 0 = no limit. The first request's holds for the call."""
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoundRequest.Volume]: ...
     @_builtins.property
@@ -92,10 +95,11 @@ class RoundRequest(_message.Message):
         targets: _abc.Iterable[Global___RoundRequest.Target] | None = ...,
         serial: _builtins.int = ...,
         pause_seconds: _builtins.float = ...,
+        bytes_per_second: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["pause_seconds", b"pause_seconds", "serial", b"serial", "targets", b"targets", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_per_second", b"bytes_per_second", "pause_seconds", b"pause_seconds", "serial", b"serial", "targets", b"targets", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -73,6 +73,8 @@ class MeasureVolumesResponse(_message.Message):
         LABELS_FIELD_NUMBER: _builtins.int
         CREATED_FIELD_NUMBER: _builtins.int
         OBSTACLE_FIELD_NUMBER: _builtins.int
+        EPOCH_FIELD_NUMBER: _builtins.int
+        SERIAL_FIELD_NUMBER: _builtins.int
         bytes: _builtins.int
         """Disk space, without holes."""
         files: _builtins.int
@@ -80,6 +82,9 @@ class MeasureVolumesResponse(_message.Message):
         """When it was made, as volume.json has it."""
         obstacle: _builtins.str
         """For people: why it can neither be moved nor be replaced; empty = it can."""
+        epoch: _builtins.int
+        """The state as which it was last sent or received."""
+        serial: _builtins.int
         @_builtins.property
         def users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """Containers that have it mounted."""
@@ -95,10 +100,12 @@ class MeasureVolumesResponse(_message.Message):
             labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
             created: _builtins.str = ...,
             obstacle: _builtins.str = ...,
+            epoch: _builtins.int = ...,
+            serial: _builtins.int = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "files", b"files", "labels", b"labels", "obstacle", b"obstacle", "users", b"users"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created", b"created", "epoch", b"epoch", "files", b"files", "labels", b"labels", "obstacle", b"obstacle", "serial", b"serial", "users", b"users"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -148,9 +155,12 @@ class MeasureVolumesResponse(_message.Message):
     COPIES_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     FREE_FILES_FIELD_NUMBER: _builtins.int
+    HAS_REFLINKS_FIELD_NUMBER: _builtins.int
     free_bytes: _builtins.int
     """What transfers may still use."""
     free_files: _builtins.int
+    has_reflinks: _builtins.bool
+    """Files can be cloned there without taking room."""
     @_builtins.property
     def volumes(self) -> _containers.MessageMap[_builtins.str, Global___MeasureVolumesResponse.Use]:
         """By name, without those that the node lacks."""
@@ -166,10 +176,11 @@ class MeasureVolumesResponse(_message.Message):
         copies: _abc.Mapping[_builtins.str, Global___MeasureVolumesResponse.Use] | None = ...,
         free_bytes: _builtins.int = ...,
         free_files: _builtins.int = ...,
+        has_reflinks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "free_bytes", b"free_bytes", "free_files", b"free_files", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "free_bytes", b"free_bytes", "free_files", b"free_files", "has_reflinks", b"has_reflinks", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -208,6 +219,8 @@ class ReceiveVolumeRequest(_message.Message):
     CREATED_FIELD_NUMBER: _builtins.int
     HELD_FIELD_NUMBER: _builtins.int
     RECORDED_SERIAL_FIELD_NUMBER: _builtins.int
+    PROMOTED_EPOCH_FIELD_NUMBER: _builtins.int
+    PROMOTED_SERIAL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The volume's; the data goes into its copy, NAME.copy."""
     home_id: _builtins.str
@@ -223,7 +236,12 @@ class ReceiveVolumeRequest(_message.Message):
     volumes that are copied together can always be adopted as of one round.
     """
     recorded_serial: _builtins.int
-    """Of the copy that the managers have recorded. A held pass of another serial is dropped."""
+    """Of the copy that the managers have recorded. A held pass of another serial is dropped. Without `whole`, that state
+    is kept beside the passes.
+    """
+    promoted_epoch: _builtins.int
+    """The state that was promoted last. A copy with a later one of that epoch is set aside: the volume lacks its writes."""
+    promoted_serial: _builtins.int
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The volume's."""
@@ -240,10 +258,12 @@ class ReceiveVolumeRequest(_message.Message):
         created: _builtins.str = ...,
         held: _builtins.bool = ...,
         recorded_serial: _builtins.int = ...,
+        promoted_epoch: _builtins.int = ...,
+        promoted_serial: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "epoch", b"epoch", "held", b"held", "home_id", b"home_id", "labels", b"labels", "name", b"name", "recorded_serial", b"recorded_serial", "sender_node_id", b"sender_node_id", "whole", b"whole"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "epoch", b"epoch", "held", b"held", "home_id", b"home_id", "labels", b"labels", "name", b"name", "promoted_epoch", b"promoted_epoch", "promoted_serial", b"promoted_serial", "recorded_serial", b"recorded_serial", "sender_node_id", b"sender_node_id", "whole", b"whole"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -398,7 +418,7 @@ class AdoptCopyRequest(_message.Message):
     """The state that the copy must have."""
     serial: _builtins.int
     new_epoch: _builtins.int
-    """Of the home that it is to be; 0 = the next."""
+    """Of the home that a promotion makes it; a later state of the copy will do then. 0 = the next, by a move."""
     def __init__(
         self,
         *,
@@ -451,7 +471,7 @@ class RetireVolumeRequest(_message.Message):
     """The state that it has. A volume of a later epoch is left alone."""
     serial: _builtins.int
     undo: _builtins.bool
-    """Only take back an AdoptCopy of this state that no change of home has followed."""
+    """Only take back an AdoptCopy of this state that no change of home has followed. Serial 0 = of any state."""
     def __init__(
         self,
         *,

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.copies.mirror import Mirror
 from flota.worker.copies.shadows import NoState, Shadows
 from flota.worker.runtime import keeper_program
 from flota.worker.runtime.container import BadContainer
 from flota.worker.transfer import differ
+from flota.worker.transfer.mirror import Mirror
 from tests.cluster.runtime.world import eventually
 from tests.unit.transfer.trees import account
 
@@ -89,32 +89,44 @@ async def test_a_keeper_thaws_and_kills_without_the_worker(world, runtime):
     await eventually(lambda: not list(processes()))
 
 
-@pytest.mark.needs("mkfs.xfs")
+@pytest.mark.parametrize(
+    "kind", [pytest.param(one, marks=pytest.mark.needs(f"mkfs.{one}")) for one in ("xfs", "btrfs")]
+)
 @pytest.mark.skipif(not Path("/dev/loop-control").exists(), reason="this machine has no loop devices")
-def test_on_xfs_a_shadow_shares_the_volumes_blocks(tmp_path, monkeypatch):
+def test_with_reflinks_a_shadow_shares_the_volumes_blocks(kind, tmp_path, monkeypatch):
     # A file that was written a moment ago would be read again in any case.
     monkeypatch.setattr(differ, "_MARGIN_NS", 0)
     image, disk = tmp_path / "image", tmp_path / "disk"
     disk.mkdir()
     with image.open("wb") as file:
         file.truncate(320 << 20)
-    subprocess.run(["mkfs.xfs", "-q", image], check=True)
-    subprocess.run(["mount", "-o", "loop", image, disk], check=True)
+    subprocess.run([f"mkfs.{kind}", "-q", image], check=True)
+    mounted = subprocess.run(["mount", "-o", "loop", image, disk], capture_output=True, text=True, check=False)
+    if "unknown filesystem type" in mounted.stderr:
+        pytest.skip(f"this kernel has no {kind}")
+    mounted.check_returncode()
     try:
         volume, shadow = disk / "volume", disk / "shadow"
         volume.mkdir()
         (volume / "table").write_bytes(os.urandom(16 << 20))
         (volume / "small").write_bytes(b"longer than afterwards")
         os.link(volume / "small", volume / "twin")
+        if kind == "btrfs":
+            # As is advised for databases. Such a file cannot be cloned into an ordinary one.
+            (volume / "log").touch()
+            subprocess.run(["chattr", "+C", volume / "log"], check=True)
+        (volume / "log").write_bytes(b"begin")
         mirror = Mirror(volume, shadow)
         with closing(mirror), (volume / "table").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
             mapped[:5] = b"first"
+            os.fsync(file.fileno())
             free = os.statvfs(disk).f_bfree
             mirror.run(settle=True)
             mirror.finish()
             assert (free - os.statvfs(disk).f_bfree) * 4096 < 1 << 20
             mapped[:5] = b"later"
             (volume / "small").write_bytes(b"short")
+            (volume / "log").write_bytes(b"commit")
             assert (shadow / "table").read_bytes()[:5] == b"first"
             mirror.run(settle=False)
             mirror.finish()

@@ -42,8 +42,8 @@ def _the_oldest_copy(some, tables, node_id):
 
 
 def _passes_with(**other):
-    def make(self, directory, epoch, whole, held):
-        _passes(self, directory, epoch, **{"whole": whole, "held": held} | other)
+    def make(self, directory, epoch, whole, held, recorded):
+        _passes(self, directory, epoch, recorded=recorded, **{"whole": whole, "held": held} | other)
 
     return [(receiver.Passes, "__init__", make)]
 

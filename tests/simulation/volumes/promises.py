@@ -73,7 +73,7 @@ class Promises:
                 self.promotions += 1
                 for name in home.writers:
                     self._may_lack_from[name] = min(self._may_lack_from[name], seconds(home.promoted.taken_at))
-                if any(copy.serial > home.promoted.serial for copy in old.copies):
+                if any((copy.epoch, copy.serial) > (home.promoted.epoch, home.promoted.serial) for copy in old.copies):
                     self._break(f"an older copy of {home.name} is promoted")
             elif home.epoch != old.epoch:
                 self.moves += 1

@@ -37,6 +37,18 @@ async def deploy(world, name, mounts):
     return await world.create(spec)
 
 
+async def begin_move(world, name, node_id):
+    """Gives the error if it is refused."""
+
+    async def begin():
+        for home in world.store.volume_homes.by("name", name):
+            group = group_of(home, world.store)
+            move = await world.moves.plan(group, world.store.nodes.get(node_id))
+            await world.store.update(lambda tx, g=group, m=move: writes.begin(tx, g, m, world.clock.now()))
+
+    return await world.on_the_leader(begin())
+
+
 class Storm(test_weather.Storm):
     has_lost_a_disk = False
 
@@ -74,15 +86,7 @@ class Storm(test_weather.Storm):
             machine.boot()
 
     async def move(self, machine):
-        world, name = self.world, self.rng.choice(["data", "files"])
-
-        async def begin():
-            for home in world.store.volume_homes.by("name", name):
-                group = group_of(home, world.store)
-                move = await world.moves.plan(group, world.store.nodes.get(machine.id))
-                await world.store.update(lambda tx, g=group, m=move: writes.begin(tx, g, m, world.clock.now()))
-
-        await world.on_the_leader(begin())
+        await begin_move(self.world, self.rng.choice(["data", "files"]), machine.id)
 
     async def operate(self):
         """An operator who promotes whenever flota lets them."""

@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager, closing, contextmanager
 
 from flota.rpc.errors import Unavailable
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
-from flota.worker.copies.mirror import Mirror
 from flota.worker.copies.shadows import NoState
-from flota.worker.transfer import frames, helper, journal
+from flota.worker.transfer import frames, helper
 from flota.worker.transfer.differ import Differ, scan
 from flota.worker.transfer.frames import Change
-from flota.worker.transfer.receiver import Passes
+from flota.worker.transfer.mirror import Mirror
+from flota.worker.transfer.receiver import Passes, recover
 
 
 @contextmanager
@@ -27,7 +27,7 @@ def _as_in_a_helper():
 class Receiver:
     def __init__(self, machine, directory, request):
         self.machine, self.directory, self.helper = machine, directory, self
-        self.passes = Passes(directory, request.epoch, request.whole, request.held)
+        self.passes = Passes(directory, request.epoch, request.whole, request.held, bool(request.recorded_serial))
         self.peer = TransferPeer(node_id=machine.id, token=str(machine.world.rng.getrandbits(60)))
         self.ended = asyncio.Event()
 
@@ -99,10 +99,11 @@ class Sessions:
 
     @asynccontextmanager
     async def sending(self, machine, source, peer, bytes_per_second=0):
+        machine.world.rates.add(bytes_per_second)
         yield Sender(machine, source, self._receivers.get(peer.token))
 
     async def replay(self, directory):
-        journal.replay(directory)
+        recover(directory)
 
 
 class Shadow:

@@ -232,6 +232,8 @@ class World(Weather):
     def __post_init__(self):
         super().__post_init__()
         self._terms = 0
+        # The limits on bandwidth with which senders were started.
+        self.rates = set()
         self.leases = WriterLeases(self.store, self.clock, lambda: self._terms if self.term is not None else None)
 
     @asynccontextmanager

@@ -1,0 +1,138 @@
+"""Another node has a whole state at each step of a move, and an older state never takes the place of a newer one."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from flota.manager.controllers.moves import writes
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.objects_pb2 import VolumeMove
+from flota.v1.volume_transfers_pb2 import AdoptCopyRequest
+from flota.worker.transfer import journal
+from flota.worker.volume_copies import Copies
+from tests.simulation.orchestration.test_homes import machines, set_swarm
+from tests.simulation.virtual_time import run
+from tests.simulation.volumes.test_stories import home, promote, story
+from tests.simulation.volumes.test_storms import begin_move, deploy
+from tests.simulation.volumes.world import World
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - disks have no events
+            await asyncio.sleep(0.01)
+
+
+def refuse(*arguments):
+    raise FailedPrecondition("not committed")
+
+
+@pytest.mark.parametrize("step", ["passes", "first adoption", "both adoptions", "arrived"])
+def test_a_disk_is_lost_while_two_volumes_move_to_their_only_copy(step, monkeypatch):
+    async def main():
+        async with World(1).alive(2) as world:
+            await set_swarm(world)
+            mounts = [f"source={name},copies=2,every=20s,on-loss=copy,lease=8s" for name in ("data", "wal")]
+            service_id = await deploy(world, "db", mounts)
+            await asyncio.sleep(35)
+            [source] = machines(world, service_id)
+            [target] = (one for one in world.machines if one is not source)
+            volumes, homes = target.volumes, world.store.volume_homes
+            if step == "both adoptions":
+                monkeypatch.setattr(writes, "change_home", refuse)
+                monkeypatch.setattr(
+                    "flota.manager.controllers.moves.runner.Runner._retire", lambda *_, undo: asyncio.sleep(0)
+                )
+            assert not await begin_move(world, "data", target.id)
+            steps = {
+                "passes": lambda: not any(volumes.get(f"{name}.copy").serial for name in ("data", "wal")),
+                "first adoption": lambda: volumes.get("data") or volumes.get("wal"),
+                "both adoptions": lambda: volumes.get("data") and volumes.get("wal"),
+                "arrived": lambda: all(one.move.phase == VolumeMove.PHASE_DONE for one in homes),
+            }
+            await until(steps[step])
+            if step == "first adoption":
+                world.stop_leader()
+            lost, left = (target, source) if step == "arrived" else (source, target)
+            await lost.lose_disk()
+            if step == "first adoption":
+                world.start_leader()
+            await asyncio.sleep(60)
+            assert machines(world, service_id) == [left]
+            assert world.promises.promotions == 2
+            assert not list(world.folder.glob("*/volumes/*/fallback*"))
+
+    run(main())
+
+
+@story("copies=2,every=5s", nodes=2)
+async def test_the_kept_copy_gives_its_room_back_after_a_move_that_ends_in_either_way(world, service_id):
+    target = world.machine(home(world).copies[0].node_id)
+    for cancelled in (True, False):
+        assert not await begin_move(world, "data", target.id)
+        await until((target.volumes.directory / "data.copy/fallback").exists)
+        if cancelled:
+            await world.store.update(lambda tx: writes.fail(tx, home(world).move, "cancelled", world.clock.now()))
+        await asyncio.sleep(30)
+        assert (home(world).node_id == target.id) != cancelled
+        assert not list(world.folder.glob("*/volumes/*/fallback*"))
+        assert [copy.epoch for copy in home(world).copies] == [home(world).epoch]
+
+
+@story("copies=2,every=5s")
+async def test_a_home_that_was_restored_to_an_older_state_does_not_move(world, service_id):
+    [machine] = machines(world, service_id)
+    machine.volumes.write(replace(machine.volumes.get("data"), serial=1))
+    [third] = (one for one in world.machines if one.id not in (machine.id, home(world).copies[0].node_id))
+    assert "older there than its copy" in str(await begin_move(world, "data", third.id))
+
+
+@story("copies=3,every=5s")
+async def test_a_newer_copy_that_was_passed_over_is_set_aside(world, service_id):
+    [machine] = machines(world, service_id)
+    older, newer = (world.machine(copy.node_id) for copy in home(world).copies)
+    older.cut()
+    await asyncio.sleep(20)
+    await machine.lose_disk()
+    await newer.lose_power()
+    rows = (newer.volumes.mountpoint("data.copy") / "rows").read_text()
+    older.set()
+    await asyncio.sleep(10)
+    # The promises are for the managers' own choice.
+    world.promises._break = lambda what: None
+    assert (await promote(world, node_id=older.id)).copy.node_id == older.id
+    newer.boot()
+    await asyncio.sleep(20)
+    assert newer.id in [copy.node_id for copy in home(world).copies]
+    assert (newer.volumes.mountpoint("data.diverged-1") / "rows").read_text() == rows
+
+
+@story("copies=2,every=5s", nodes=2)
+async def test_a_promotion_that_is_not_committed_leaves_the_copy_whole(world, service_id):
+    [machine], [copy] = machines(world, service_id), home(world).copies
+    holder = world.machine(copy.node_id)
+    await machine.lose_power()
+    await asyncio.sleep(10)
+    [copy] = home(world).copies
+    copies = Copies(holder.volumes)
+    await copies.adopt(AdoptCopyRequest(name="data", home_id=home(world).id, epoch=1, serial=copy.serial, new_epoch=2))
+    machine.boot()
+    await until(lambda: holder.volumes.get("data.copy"))
+    assert journal.state(holder.volumes.directory / "data.copy") == (1, copy.serial)
+
+
+@story("copies=2,every=5s", nodes=2)
+async def test_rounds_follow_the_swarms_limit_on_bandwidth(world, service_id):
+    assert world.rates == {0}
+
+    def limit(tx):
+        [cluster] = tx.clusters
+        changed = type(cluster)()
+        changed.CopyFrom(cluster)
+        changed.spec.volume_move_rate = 1 << 20
+        tx.update(changed)
+
+    await world.store.update(limit)
+    await asyncio.sleep(10)
+    assert world.rates == {0, 1 << 20}
