@@ -1,9 +1,12 @@
 """Copies, leases and promotions with real daemons and containers (docs/volume-copies.md)."""
 
 import json
+import os
 import tempfile
 from itertools import groupby
 from pathlib import Path
+
+import pytest
 
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
@@ -17,6 +20,29 @@ while :; do n=$((n + 1)); echo $n >>/log/numbers; echo $n >>/data/numbers; echo 
 WRITER = "while :; do echo $NODE >>/data/writer; sleep 0.05; done"
 
 
+def test_a_copy_is_promoted_when_the_home_is_lost_during_a_move_to_it(make_lab) -> None:
+    with Swarm(make_lab(1, 1)) as swarm:
+        lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
+        here, there = (lab.nodes[name].disk / "flota/volumes" for name in ("w1", "m1"))
+        m1.flota("node", "update", "--availability", "pause", "m1")
+        m1.flota("swarm", "update", "--dispatcher-heartbeat", "1s")
+        # Only one round comes.
+        mount = "--mount=source=data,target=/data,copies=2,every=1h,pause=10s,on-loss=copy,lease=5s"
+        m1.flota("service", "create", "--name", "db", "--restart-delay", "0s", mount, "busybox", "sleep", "9999")
+        (here / "data/_data/table").write_text("whole")
+        m1.flota("node", "update", "--availability", "active", "m1")
+        wait_until(lambda: "m1 " in m1.flota("volume", "ls", "--format", "{{.Copies}}"), "a copy", 60, 0.5)
+
+        (here / "data/_data/table").write_bytes(os.urandom(16 << 20))
+        m1.flota("volume", "move", "--detach", "--bwlimit", "500k", "data", "m1")
+        wait_until(lambda: (there / "data.copy/_data/table").stat().st_size > 5, "a part has arrived", 60)
+        lab.kill("w1")
+        wait_until(lambda: swarm.running("db")["m1"], "it goes on", 60)
+        assert (there / "data/_data/table").read_text() == "whole"
+        assert not list(there.glob("*/fallback*"))
+
+
+@pytest.mark.soak
 def test_a_stalled_node_loses_its_writers_and_they_go_on_from_their_copies(make_lab) -> None:
     # The lab's nodes see /var/tmp.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Swarm(make_lab(1, 1)) as swarm:

@@ -143,7 +143,13 @@ def broken_promise(seed):
     return found
 
 
-@pytest.mark.parametrize("bug", BUGS)
+# Their first seeds show these. The search for the others can take minutes when the managers' timing changes.
+_FREQUENT = ("NewLeaderDoesNotWait", "PromotesBesideAWriter", "StatesTooYoungAnAge")
+
+
+@pytest.mark.parametrize(
+    "bug", [one if one in _FREQUENT else pytest.param(one, marks=pytest.mark.soak) for one in BUGS]
+)
 def test_a_storm_finds_the_bug(bug, monkeypatch):
     first, promise, replacements = BUGS[bug]
     for where, name, other in replacements:
