@@ -997,7 +997,7 @@ class ClusterSpec(_message.Message):
     volume_on_loss: _types_pb2.OnLoss.ValueType
     """Of mounts that say nothing. Unspecified, in swarms of earlier releases = empty if the home is lost, else wait."""
     volume_move_rate: _builtins.int
-    """Bytes a second of each move of volumes that says nothing else; 0 = no limit."""
+    """Bytes a second of each copy of volumes, and of each move that says nothing else; 0 = no limit."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
