@@ -79,6 +79,7 @@ from flota.worker.standalone.container_index import ContainerIndex
 from flota.worker.standalone.containers import Containers
 from flota.worker.standalone.history import History
 from flota.worker.standalone.network_attachments import NetworkAttachments
+from flota.worker.standalone.removed_tasks import RemovedTasks
 from flota.worker.tasks.dependencies import TaskDependencies
 from flota.worker.tasks.journal import Journal
 from flota.worker.tasks.secret_files import SecretFiles
@@ -309,7 +310,11 @@ class Worker:
         changes = Changes()
         await changes.start()
         stack.push_async_callback(changes.stop)
-        calls = ContainerCalls(self._runtime, self._images, containers, container_calls, changes, self._history)
+        removed = RemovedTasks(self._runtime.state_directories)
+        await removed.load()
+        calls = ContainerCalls(
+            self._runtime, self._images, containers, container_calls, changes, self._history, removed
+        )
         add_ContainersServicer_to_server(calls, server)
         backups = BackupServicer(state, self._description.hostname, self._runtime, self._shadows.take)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))

@@ -221,6 +221,11 @@ class Runtime:
         """The version of the OCI runtime."""
         return self._program.version
 
+    @property
+    def state_directories(self) -> Path:
+        """The parent of each container's directory with its log."""
+        return self._states
+
     def log_file(self, container_id: str) -> Path:
         """The container's log, written by conmon."""
         return self._paths(container_id).log

@@ -41,6 +41,7 @@ from flota.worker.standalone import archives, diff
 from flota.worker.standalone.container import KILL_LIMIT, StandaloneContainer
 from flota.worker.standalone.container_index import ContainerIndex
 from flota.worker.standalone.history import History
+from flota.worker.standalone.removed_tasks import RemovedTasks
 from flota.worker.tasks.state_machine import is_over
 
 
@@ -55,6 +56,7 @@ class ContainerCalls(ContainersServicer):
         task_calls: TaskServicer,
         changes: Changes,
         history: History,
+        removed_tasks: RemovedTasks,
     ) -> None:
         """`task_calls` answers what is the same for tasks and other containers."""
         self._runtime = runtime
@@ -63,8 +65,7 @@ class ContainerCalls(ContainersServicer):
         self._containers = containers
         self._task_calls = task_calls
         self._changes = changes
-        # Ended tasks whose containers a user has removed. Their logs stay for their services.
-        self._removed_tasks: set[str] = set()
+        self._removed_tasks = removed_tasks
 
     def _container(self, container_id: str) -> StandaloneContainer:
         return self._containers.standalone.find(container_id)
@@ -86,7 +87,7 @@ class ContainerCalls(ContainersServicer):
         for plain in found:
             plain.log_path = str(self._runtime.log_file(plain.task.id))
             plain.paused = self._runtime.is_paused(plain.task.id)
-        return messages.ListContainersResponse(containers=found, removed_tasks=self._removed_tasks)
+        return messages.ListContainersResponse(containers=found, removed_tasks=self._removed_tasks.ids)
 
     async def StartContainer(
         self, request: messages.StartContainerRequest, context: Any
@@ -151,8 +152,7 @@ class ContainerCalls(ContainersServicer):
         """Raises NotFound, FailedPrecondition, Internal."""
         status = self._containers.status(request.id)
         if self._containers.standalone.get(request.id) is None and status is not None and is_over(status.state):
-            known = {one for one in self._removed_tasks if self._containers.status(one) is not None}
-            self._removed_tasks = known | {request.id}
+            await self._removed_tasks.add(request.id)
             return messages.RemoveContainerResponse()
         try:
             await self._container(request.id).delete(force=request.force, with_volumes=request.volumes)

@@ -1,60 +1,34 @@
-"""One container of this node alone, from its creation to its removal.
+"""What users can ask of a container without a service: start, stop, restart, kill, update and removal.
 
-    created ──► start: a run ──► ended ──► by its restart policy, or by a person: another run ──► … ──► removed
-
-A run is a task's life under a task's controller (worker/tasks), so images, networks, health checks, signals and exits
-work as for tasks. Between runs there is the record and what the container wrote. The record follows the observed state;
-a restarted worker continues from it.
+Requests take turns, and each is answered when its effect is there. The runs themselves are in supervision.py.
 """
 
 import asyncio
-import json
 import signal
-import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.background import cancel
-from flota.base.notifier import Notifier
-from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
+from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.v1.containers_pb2 import PlainContainer, UpdateContainerRequest
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal, task_name
-from flota.v1.types_pb2 import ContainerHealth, HealthConfig, RestartPolicy, TaskState, TaskStatus
-from flota.worker.runtime.container import ContainerError, ContainerState
+from flota.v1.types_pb2 import RestartPolicy
 from flota.worker.standalone.bridges import Bridges
-from flota.worker.standalone.history import health_action
-from flota.worker.standalone.neighbours import Neighbours
 from flota.worker.standalone.records import Records
-from flota.worker.standalone.wiring import Wiring, attachment
-from flota.worker.tasks.controller import Controller
+from flota.worker.standalone.supervision import OnEvent, Remove, SupervisedContainer
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.state_machine import ASSIGNED, READY, RUNNING, SHUTDOWN, STARTING, State, is_over
 
-_log = structlog.get_logger("containers")
 T = TypeVar("T")
 
-# Restart backoff: doubled each time, reset after a run that lasted.
-_FIRST_PAUSE, _LONGEST_PAUSE, _LASTING = 0.1, 60.0, 10.0
-# Seconds to wait for an announced attach that does not come.
-_ATTACHING = 10.0
 # Seconds for which a kill waits for the container's end, as with Docker.
 KILL_LIMIT = 10.0
-# The exit code of a container that ended while no worker ran.
-_EXIT_UNKNOWN = 255
-
-OnEvent = Callable[[str, PlainContainer], None]
-# The container, and whether volumes that came with it go too.
-Remove = Callable[[str, bool], Awaitable[None]]
 
 
-class StandaloneContainer:
+class StandaloneContainer(SupervisedContainer):
     """See the module's docstring. All methods on the event loop."""
 
     def __init__(
@@ -67,80 +41,9 @@ class StandaloneContainer:
         remove: Remove,
         others: Callable[[str], Task | None],
     ) -> None:
-        """`record_event` gets every event in Docker's terms; `remove` deletes the container's files; `others` finds
-        the node's containers by id.
-        """
-        self.record = record
-        edit_hosts = partial(parts.containers.edit_hosts, record.task.id)
-        self.wiring = Wiring(record, bridges, self._save, edit_hosts)
-        self._parts = parts
-        self._records = records
-        self._record_event = record_event
-        self._remove = remove
-        self.neighbours = Neighbours(record, others, bridges, self._save, edit_hosts)
+        super().__init__(record, parts, bridges, records, record_event, remove, others)
         self._lock = asyncio.Lock()
         self._requests: set[asyncio.Task[Any]] = set()
-        # Set between the stop and the start of a restart, which `--rm` must survive.
-        self._starts_again = False
-        self._controller: Controller | None = None
-        self._runs: asyncio.Task[None] | None = None
-        self._changes = Notifier()
-        self._stop_requested = asyncio.Event()
-        self._attaching: set[asyncio.Future[None]] = set()
-        self._exits = 0
-        self.removed = False
-
-    @property
-    def id(self) -> str:
-        """The container's."""
-        return self.record.task.id
-
-    @property
-    def name(self) -> str:
-        """The container's."""
-        return task_name(self.record.task)
-
-    @property
-    def networks(self) -> list[str]:
-        """The ids of the networks that it should be attached to."""
-        return [wanted.target for wanted in self.record.task.spec.networks]
-
-    @property
-    def is_running(self) -> bool:
-        """Whether its program runs."""
-        return STARTING <= self.record.task.status.state <= RUNNING
-
-    @property
-    def exits(self) -> int:
-        """How often it has ended under this worker."""
-        return self._exits
-
-    @property
-    def health(self) -> ContainerHealth | None:
-        """What health checks found in its last run under this worker; None without any."""
-        return self._controller.health if self._controller is not None else None
-
-    @property
-    def is_active(self) -> bool:
-        """Whether it runs, or will again by its restart policy."""
-        return self._runs is not None and not self._runs.done()
-
-    @property
-    def is_restarting(self) -> bool:
-        """Whether it has ended, and will run again by its restart policy."""
-        return self.is_active and self._may_restart()
-
-    # Requests.
-
-    def resume(self, found: ContainerState | None) -> None:
-        """Go on after an earlier worker, which left `found`."""
-        status = self.record.task.status
-        if ASSIGNED < status.state <= RUNNING:
-            controller = self._make_controller(status=status, found=found)
-            controller.assign(_wanted(controller.task, RUNNING))
-            self._begin(controller, None)
-        elif self._may_restart(is_start=True):
-            self._begin(None, None)
 
     async def start(self) -> bool:
         """Let it run; false if it does already. Raises FailedPrecondition when it cannot, NotFound."""
@@ -294,234 +197,3 @@ class StandaloneContainer:
         """The worker stops: look after it no longer. It runs on."""
         await self.wiring.leave()
         await cancel(*self._requests, self._runs)
-
-    # Waiting for it.
-
-    @contextmanager
-    def attaching(self) -> Iterator[Callable[[], None]]:
-        """A client will attach before it runs: call the returned function, or leave the block, once it has."""
-        attached = asyncio.get_running_loop().create_future()
-        self._attaching.add(attached)
-
-        def done() -> None:
-            self._attaching.discard(attached)
-            if not attached.done():
-                attached.set_result(None)
-
-        try:
-            yield done
-        finally:
-            done()
-
-    async def until_created(self) -> None:
-        """Until its container is there, started or just about to be."""
-        await self._changes.wait_for(lambda: READY <= self.record.task.status.state <= RUNNING or self.removed)
-
-    def until_stopped(self) -> Awaitable[None]:
-        """Until it does not run; of one that starts again by itself until it has ended once more."""
-        before = self._exits
-        return self._changes.wait_for(lambda: not self.is_active or (self._exits > before and not self._is_finished()))
-
-    def until_next_exit(self) -> Awaitable[None]:
-        """Until it has ended once more than now: when this is called, not when it is awaited."""
-        before = self._exits
-        return self._changes.wait_for(lambda: self._exits > before or self.removed)
-
-    async def until_removed(self) -> None:
-        """Until it is removed."""
-        await self._changes.wait_for(lambda: self.removed)
-
-    # Its runs.
-
-    def _begin(self, controller: Controller | None, started: "asyncio.Future[None] | None") -> None:
-        self._runs = asyncio.create_task(self._supervise(controller, started), name=f"container {self.id}")
-        self._runs.add_done_callback(lambda _: self._changes.notify())
-
-    async def _supervise(self, controller: Controller | None, started: "asyncio.Future[None] | None") -> None:
-        """Run it again and again, as the restart policy says."""
-        pause = _FIRST_PAUSE
-        try:
-            while True:
-                since = time.monotonic()
-                await self._run(controller or self._make_controller(), started)
-                if started is not None and started.exception() is not None:
-                    break
-                controller = started = None
-                pause = _FIRST_PAUSE if time.monotonic() - since > _LASTING else pause
-                if not self._may_restart():
-                    break
-                try:
-                    async with asyncio.timeout(pause):
-                        await self._stop_requested.wait()
-                    break
-                except TimeoutError:
-                    pause = min(2 * pause, _LONGEST_PAUSE)
-                    self.record.restarts += 1
-        except FailedPrecondition as error:
-            if started is not None and not started.done():
-                started.set_exception(error)
-            _log.warning("cannot start a container", container=self.id, reason=str(error))
-        except Exception as error:  # noqa: BLE001 - one container's trouble is not the others'
-            if started is not None and not started.done():
-                started.set_exception(FailedPrecondition(str(error)))
-            _log.exception("running a container failed with an internal error", container=self.id)
-        finally:
-            if started is not None and not started.done():
-                started.set_exception(Unavailable("this node's worker stops: try again"))
-        if self.record.auto_remove and not self._starts_again:
-            with suppress(ContainerError, FlotaError):
-                await self._remove_all(with_volumes=True)
-
-    async def _run(self, controller: Controller, started: "asyncio.Future[None] | None") -> None:
-        self._controller = controller
-        running = asyncio.create_task(controller.run(), name=f"container {self.id}: run")
-        settling = asyncio.create_task(self._settle(controller), name=f"container {self.id}: networks")
-        try:
-            await self._changes.wait_for(lambda: controller.status.state >= READY)
-            if not is_over(controller.status.state) and self._attaching:
-                await asyncio.wait(self._attaching, timeout=_ATTACHING)
-            if not self._stop_requested.is_set():
-                controller.assign(_wanted(controller.task, RUNNING))
-            await self._changes.wait_for(
-                lambda: controller.status.container.pid > 0 or is_over(controller.status.state)
-            )
-            if started is not None:
-                _resolve(started, controller)
-            await controller.cleared.wait()
-        finally:
-            await cancel(running, settling)
-
-    async def _settle(self, controller: Controller) -> None:
-        """What was asked of its networks while it was made, or before a crash."""
-        await self._changes.wait_for(lambda: controller.status.state >= READY)
-        await self.wiring.settle()
-
-    def _make_controller(self, status: TaskStatus | None = None, found: ContainerState | None = None) -> Controller:
-        task = Task()
-        task.CopyFrom(self.record.task)
-        task.status.Clear()
-        task.status.state = ASSIGNED
-        task.desired_state = READY
-        task.spec.container.image = self.record.image_id
-        # One that is unhealthy says so and runs on, as Docker has it.
-        task.spec.container.healthcheck.action = HealthConfig.ACTION_UNREADY
-        if found is None:
-            del task.networks[:]
-            priorities = self.record.gateway_priorities
-            for wanted in task.spec.networks:
-                task.networks.append(attachment(wanted, priorities.get(wanted.target, 0)))
-            self.neighbours.add_links(task)
-        options = self.neighbours.options() if found is None and status is None else None
-        prepared = self.record.prepared if found is not None and self.record.HasField("prepared") else None
-        parts = replace(self._parts, keeps_input=not self._has_one_client(), options=options)
-        return Controller(task, parts, self._observed, status=status, prepared=prepared, found=found)
-
-    def _has_one_client(self) -> bool:
-        """Whether its input ends with that of the first attached client, as `docker run -i` asks for."""
-        asked = json.loads(self.record.asked) if self.record.asked else {}
-        return bool(asked.get("Config", {}).get("StdinOnce"))
-
-    def _observed(self, controller: Controller) -> None:
-        record, status = self.record, controller.status
-        before = record.task.status.state
-        had = record.task.status.container.pid if not is_over(before) else 0
-        health = health_action(record.task.status, status) if not is_over(before) else None
-        record.task.status.CopyFrom(status)
-        if controller.prepared is not None:
-            record.prepared.CopyFrom(controller.prepared)
-        if status.container.pid and not had:
-            record.started_at.GetCurrentTime()
-            self._record_event("start", record)
-        if health is not None:
-            self._record_event(health, record)
-        if is_over(status.state):
-            record.finished_at.GetCurrentTime()
-            if status.HasField("container"):
-                self._record_event("die", record)
-            elif before >= STARTING:
-                record.task.status.container.exit_code = _EXIT_UNKNOWN
-            self._exits += 1
-        if status.state >= READY:
-            self._save()
-        self._changes.notify()
-
-    def _may_restart(self, *, is_start: bool = False) -> bool:
-        """By its restart policy; `is_start`: the worker starts, and it does not run."""
-        policy, status = self.record.task.spec.restart, self.record.task.status
-        if self._stop_requested.is_set() or not is_terminal(self.record.task):
-            return False
-        if self.record.stopped:
-            return is_start and policy.condition == RestartPolicy.CONDITION_ANY and not self.record.unless_stopped
-        match policy.condition:
-            case RestartPolicy.CONDITION_ANY:
-                return True
-            case RestartPolicy.CONDITION_ON_FAILURE:
-                left = not policy.max_attempts or self.record.restarts < policy.max_attempts
-                return left and status.state != TaskState.TASK_STATE_COMPLETE
-        return False
-
-    def _is_finished(self) -> bool:
-        """Its last run is over, and it will have no other by itself."""
-        return is_terminal(self.record.task) and not self._may_restart()
-
-    def _end_run(self, signal_name: str, grace: Duration | None) -> None:
-        controller = self._controller
-        if controller is None or is_over(controller.status.state):
-            return
-        task = _wanted(controller.task, SHUTDOWN)
-        if grace is not None:
-            task.spec.container.stop_grace_period.CopyFrom(grace)
-        if signal_name and controller.prepared is not None:
-            controller.prepared.stop_signal = signal_name
-        controller.assign(task)
-
-    async def _until_cleaned_up(self) -> None:
-        """If it has ended for good: until nothing of that run is left, so that it can be started or removed."""
-        if self._has_ended_for_good():
-            await self._until_idle()
-
-    def _has_ended_for_good(self) -> bool:
-        return self._controller is not None and is_over(self._controller.status.state) and self._is_finished()
-
-    async def _until_idle(self) -> None:
-        """Until its runs are over."""
-        if self._runs is not None:
-            await asyncio.wait([self._runs])
-
-    async def _remove_all(self, *, with_volumes: bool) -> None:
-        try:
-            await self._remove(self.id, with_volumes)
-        except (ContainerError, FlotaError) as error:
-            _log.warning("cannot remove a container", container=self.id, reason=str(error))
-            raise
-        self._records.delete(self.id)
-        self.removed = True
-        self._record_event("destroy", self.record)
-        self._changes.notify()
-
-    def _save(self) -> None:
-        if self.removed:
-            return
-        try:
-            self._records.save(self.id, self.record)
-        except OSError as error:
-            # A full disk is no reason to stop: what is not written down is what an earlier record says.
-            _log.warning("cannot write a container's record", container=self.id, reason=str(error))
-
-
-def _wanted(task: Task, state: State) -> Task:
-    result = Task()
-    result.CopyFrom(task)
-    result.desired_state = state
-    return result
-
-
-def _resolve(started: "asyncio.Future[None]", controller: Controller) -> None:
-    """Whether the program was let run."""
-    if started.done():
-        return
-    status = controller.status
-    if is_over(status.state) and not status.HasField("container"):
-        started.set_exception(FailedPrecondition(status.error or status.message))
-    else:
-        started.set_result(None)

@@ -12,7 +12,7 @@ from typing import Any
 import docker
 import pytest
 from docker.errors import APIError, NotFound
-from docker.types import IPAMConfig, IPAMPool
+from docker.types import IPAMConfig, IPAMPool, RestartPolicy, ServiceMode
 
 from flota.lab import Lab
 from flota.manager.ca.certificates import create_root
@@ -172,7 +172,14 @@ def test_a_swarm_keeps_its_given_root_and_settings_and_mounted_sockets_outlive_t
     watcher.reload()
     seen = f"/proc/{node.pid}/root/proc/{watcher.attrs['State']['Pid']}/root/d.sock"
     assert _ping(seen)
+    never = RestartPolicy("none")
+    client.services.create("busybox", SLEEP, name="once", mode=ServiceMode("replicated", 2), restart_policy=never)
+    wait_until(lambda: len(client.containers.list(filters={"name": "once"})) == 2, "its containers")
+    removed, kept = client.containers.list(filters={"name": "once"})
+    kept.kill()
+    removed.remove(force=True)
     lab.upgrade("m1", Path(sys.prefix))
+    assert [one.id for one in client.containers.list(all=True, filters={"name": "once"})] == [kept.id]
     wait_until(lambda: _ping(seen), "an answer at the mounted socket")
     assert "Read-only" in _said(watcher, "chmod 666 /d.sock")
 
