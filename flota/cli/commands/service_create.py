@@ -37,7 +37,7 @@ async def create(session: Session, /, image: str, arguments: tuple[str, ...], **
 
     warnings: list[str] = []
     flags["env"] = read_environment(flags["env_file"], flags["env"], os.environ)
-    spec = spec_of_flags(image, arguments, flags)
+    spec = spec_of_flags(image, arguments, flags, warnings.append)
     await fill_in(session, spec)
     if spec.annotations.labels or spec.task.container.labels:
         from flota.client.routes import follow_labels, unread_labels

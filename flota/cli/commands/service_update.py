@@ -56,7 +56,7 @@ async def update(session: Session, /, service: str, **flags: Any) -> None:
         network_ids = {network.spec.annotations.name: network.id for network in networks}
     warnings: list[str] = []
     flags["env_add"] = read_environment((), flags["env_add"], os.environ, "--env-add")
-    spec = changed_spec(found.spec, flags, network_ids)
+    spec = changed_spec(found.spec, flags, network_ids, warnings.append)
     if found.spec.autoscale.max_replicas and not spec.autoscale.max_replicas and flags["replicas"] is None:
         spec.replicated.replicas = replicas_of(found)
     await fill_in(session, spec)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from flota.cli.failures import BadFlag
-from flota.cli.service.lists import change_lists
+from flota.cli.service.lists import Warn, change_lists
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import choice, read_flag, set_scalars
 from flota.client.services import set_replicas
@@ -27,29 +27,35 @@ MODES = ("replicated", "global", "replicated-job", "global-job")
 _LISTS = {each.name for each in LISTS}
 
 
-def spec_of_flags(image: str, arguments: Sequence[str], flags: Mapping[str, Any]) -> ServiceSpec:
+def _ignore(warning: str) -> None:
+    pass
+
+
+def spec_of_flags(image: str, arguments: Sequence[str], flags: Mapping[str, Any], warn: Warn = _ignore) -> ServiceSpec:
     """A new service's spec. Raises BadFlag."""
     spec = ServiceSpec()
     given = {f"{name}_add" if name in _LISTS else name: value for name, value in flags.items()} | {"creating": True}
     _set_mode(spec, given)
     spec.task.container.image = image
     spec.task.container.args.extend(arguments)
-    _change(spec, given, {})
+    _change(spec, given, {}, warn)
     return spec
 
 
-def changed_spec(old: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str]) -> ServiceSpec:
+def changed_spec(
+    old: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str], warn: Warn = _ignore
+) -> ServiceSpec:
     """`old` with the flags' changes. Raises BadFlag. `network_ids` maps names of networks to their ids."""
     spec = ServiceSpec()
     spec.CopyFrom(old)
     _change_count(spec, flags)
-    _change(spec, flags, network_ids)
+    _change(spec, flags, network_ids, warn)
     if flags.get("force"):
         spec.task.force_update += 1
     return spec
 
 
-def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str]) -> None:
+def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[str, str], warn: Warn) -> None:
     if spec.task.HasField("log_driver") and flags.get("log_driver") not in (None, spec.task.log_driver.name):
         # A new driver does not take the old one's options.
         spec.task.log_driver.options.clear()
@@ -58,7 +64,7 @@ def _change(spec: ServiceSpec, flags: Mapping[str, Any], network_ids: Mapping[st
         spec.ClearField("schedule")
     given = (each for each in release_settings.SETTINGS if flags.get(each.name) is not None)
     set_values(spec, {each.name: read_flag(each.name, syntax_of(each).parse, flags[each.name]) for each in given})
-    change_lists(spec, flags, network_ids)
+    change_lists(spec, flags, network_ids, warn)
     _change_health(spec, flags)
     if flags.get("follow_image") is False:
         spec.ClearField("follow_image")

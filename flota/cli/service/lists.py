@@ -6,8 +6,8 @@ Removals come first, an added entry replaces one with the same key, and the othe
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,7 @@ from flota.cli.failures import BadFlag
 from flota.cli.service import values
 from flota.cli.service.scalars import read_flag
 from flota.specs import capabilities
+from flota.specs.errors import BadValue
 from flota.specs.settings import LISTS, Setting
 from flota.specs.syntax.backups import parse_backup
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
@@ -28,6 +29,8 @@ from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import ConfigReference, GenericResource, PortConfig, SecretReference
 
 Flags = Mapping[str, Any]
+# Takes one line for the user. Forms that Docker refuses and earlier releases accepted get one, and keep working.
+Warn = Callable[[str], None]
 
 
 def _read(flags: Flags, name: str, read: Callable[[str], Any]) -> list[Any]:
@@ -36,12 +39,15 @@ def _read(flags: Flags, name: str, read: Callable[[str], Any]) -> list[Any]:
     return [read_flag(shown, read, text) for text in flags.get(name) or ()]
 
 
-def _once(items: list[Any], what: str, key: str) -> list[Any]:
-    """Raises BadFlag if two have the same `key`: one would be lost."""
-    for value, count in Counter(getattr(item, key) for item in items).items():
-        if count > 1:
-            raise BadFlag(f"duplicate {what} {value!r}: it can be given once")
-    return items
+def _last_of_each(items: list[Any], what: str, key: str, warn: Warn) -> list[Any]:
+    """Of those with the same `key` the last one, with a warning if it differs from an earlier one."""
+    last: dict[str, Any] = {}
+    for item in items:
+        name = getattr(item, key)
+        if last.get(name, item) != item:
+            warn(f"duplicate {what} {name!r}: only the last one counts")
+        last[name] = item
+    return list(last.values())
 
 
 def _change_list(
@@ -75,7 +81,11 @@ def _change_plain(field: Any, setting: Setting, flags: Flags) -> None:
         _change_map(field, _read(flags, added, values.strict_key_value), map(_env_key, removed))
     else:
         read = {"ADDRESS": values.address, "DOMAIN": values.search_domain}.get(setting.value, _itself)
-        gone = {*removed, *_read(flags, f"{setting.name}_rm", read)}
+        gone = set(removed)
+        for text in removed:
+            # What is not valid is not there, or was stored by an earlier release as it is.
+            with suppress(BadValue):
+                gone.add(read(text))
         # In these lists Docker's client lets a removal win.
         _change_list(field, [each for each in _read(flags, added, read) if each not in gone], gone, _itself)
 
@@ -88,7 +98,7 @@ def _env_key(text: str) -> str:
     return text.partition("=")[0]
 
 
-def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]) -> None:
+def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str], warn: Warn) -> None:
     """Apply every -add and -rm flag. `network_ids` maps names to ids, for --network-rm. Raises BadFlag."""
     container, task = spec.task.container, spec.task
     _change_map(spec.annotations.labels, _read(flags, "label_add", key_value), flags.get("label_rm") or ())
@@ -100,17 +110,15 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
         container.ClearField("dns")
     if flags.get("log_opt"):
         _change_map(task.log_driver.options, _read(flags, "log_opt", values.strict_key_value), ())
-    variables = list(flags.get("env_add") or ())
-    if flags.get("creating"):
-        # A variable that is given again stands where it was given last.
-        last = {_env_key(each): each for each in variables}
-        variables = [each for each in variables if each == last[_env_key(each)]]
-    _change_list(container.env, variables, flags.get("env_rm") or (), _env_key)
+    for domain in flags.get("dns_search_add") or ():
+        if domain.strip() != "." and not any(map(str.isalpha, domain)):
+            warn(f"the DNS search domain {domain!r} has no letter; Docker refuses it")
+    _change_variables(spec, flags, warn)
     _change_hosts(spec, flags)
     _change_list(
         container.ulimits,
         _read(flags, "ulimit_add", values.ulimit),
-        flags.get("ulimit_rm") or (),
+        map(_env_key, flags.get("ulimit_rm") or ()),
         lambda limit: limit.name,
     )
     _change_list(
@@ -120,17 +128,18 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
         lambda device: device.target or device.source,
         missing="--device-rm",
     )
+    mounts = _read(flags, "mount_add", partial(parse_mount, folder=os.getcwd(), warn=warn))
     _change_list(
         container.mounts,
-        _once(_read(flags, "mount_add", partial(parse_mount, folder=os.getcwd())), "mount target", "target"),
+        _last_of_each(mounts, "mount target", "target", warn),
         flags.get("mount_rm") or (),
         lambda mount: mount.target,
         missing="--mount-rm",
     )
     _change_files(spec, flags)
     _change_capabilities(spec, flags)
-    _change_placement(spec, flags)
-    _change_networks(spec, flags, network_ids)
+    _change_placement(spec, flags, warn)
+    _change_networks(spec, flags, network_ids, warn)
     _change_ports(spec, flags)
     _change_routes(spec, flags)
     _change_backups(spec, flags)
@@ -142,6 +151,23 @@ def change_lists(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]
             lambda dependency: dependency.service,
             missing="--depends-on-rm",
         )
+
+
+def _change_variables(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
+    """A name alone had no value in the user's shell: it unsets the image's variable, but never the service's own."""
+    field, removed = spec.task.container.env, flags.get("env_rm") or ()
+    variables = list(flags.get("env_add") or ())
+    valued = {_env_key(each) for each in field if "=" in each} - set(removed)
+    valued |= {_env_key(each) for each in variables if "=" in each}
+    for name in (each for each in variables if "=" not in each):
+        result = "the service keeps its own" if name in valued else "it is unset, even if the image has one"
+        warn(f"the variable {name} has no value in this shell: {result}")
+    variables = [each for each in variables if each not in valued]
+    if flags.get("creating"):
+        # A variable that is given again stands where it was given last.
+        last = {_env_key(each): each for each in variables}
+        variables = [each for each in variables if each == last[_env_key(each)]]
+    _change_list(field, variables, removed, _env_key)
 
 
 def _change_backups(spec: ServiceSpec, flags: Flags) -> None:
@@ -192,7 +218,7 @@ def _change_capabilities(spec: ServiceSpec, flags: Flags) -> None:
     container.capability_add[:], container.capability_drop[:] = add, drop
 
 
-def _change_placement(spec: ServiceSpec, flags: Flags) -> None:
+def _change_placement(spec: ServiceSpec, flags: Flags, warn: Warn) -> None:
     task = spec.task
     names = ("constraint", "placement_pref")
     if any(flags.get(f"{name}_{what}") for name in names for what in ("add", "rm")):
@@ -207,13 +233,11 @@ def _change_placement(spec: ServiceSpec, flags: Flags) -> None:
             lambda preference: preference.spread.descriptor,
         )
     if flags.get("generic_resource_add") or flags.get("generic_resource_rm"):
-        _change_list(
-            task.resources.reservations.generic,
-            _once(_read(flags, "generic_resource_add", values.generic_resource), "generic resource", "kind"),
-            flags.get("generic_resource_rm") or (),
-            lambda resource: resource.kind,
-            missing="--generic-resource-rm",
-        )
+        reserved, kinds = task.resources.reservations.generic, flags.get("generic_resource_rm") or ()
+        for kind in sorted(set(kinds) - {each.kind for each in reserved}):
+            warn(f"--generic-resource-rm {kind!r}: the service does not have it")
+        added = _read(flags, "generic_resource_add", values.generic_resource)
+        _change_list(reserved, _last_of_each(added, "generic resource", "kind", warn), kinds, lambda each: each.kind)
     if flags.get("gpus") is not None:
         count = read_flag("gpus", parse_gpus, flags["gpus"])
         wanted = [GenericResource(kind=GPU, count=count)] if count else []
@@ -241,15 +265,17 @@ def _without(line: str, removed: Iterable[tuple[str, str]]) -> str:
     return line if kept and kept == names else " ".join([address, *kept]) if kept else ""
 
 
-def _change_networks(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str]) -> None:
-    added = _read(flags, "network_add", values.network)
+def _change_networks(spec: ServiceSpec, flags: Flags, network_ids: Mapping[str, str], warn: Warn) -> None:
+    added = []
     removed = [network_ids.get(name, name) for name in flags.get("network_rm") or ()]
     staying = {attachment.target for attachment in spec.task.networks} - set(removed)
-    for attachment in added:
+    for attachment in _read(flags, "network_add", values.network):
         name, attachment.target = attachment.target, network_ids.get(attachment.target, attachment.target)
         # With aliases or options it is a change of those; a name alone would only drop them.
         if attachment.target in staying and len(attachment.ListFields()) == 1:
-            raise BadFlag(f"--network-add {name!r}: the service is already attached to network {name}")
+            warn(f"the service is already attached to network {name}")
+        else:
+            added.append(attachment)
     _change_list(spec.task.networks, added, removed, lambda attachment: attachment.target, missing="--network-rm")
 
 

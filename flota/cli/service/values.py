@@ -164,9 +164,9 @@ def address(text: str) -> str:
 
 
 def search_domain(text: str) -> str:
-    """A domain name with a letter in it, or a dot for none."""
+    """A domain name, or a dot for none."""
     domain = text.strip()
-    if domain != "." and not (is_domain(domain) and re.search("[a-zA-Z]", domain) and len(domain) <= _LONGEST_DOMAIN):
+    if domain != "." and not (is_domain(domain) and len(domain) <= _LONGEST_DOMAIN):
         raise BadValue(text, "a domain name is needed, such as example.com, or . for none")
     return domain
 

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from flota.specs.errors import BadValue
 from flota.specs.limits import ALL_OF_NODE
+from flota.specs.syntax.pairs import split_fields
 from flota.v1.types_pb2 import Device
 
 _FORM = "HOST-PATH[:CONTAINER-PATH][:rwm] is needed, such as /dev/fuse or /dev/sda:/dev/disk:r"
@@ -55,11 +56,23 @@ def format_device(device: Device) -> str:
 
 
 def parse_gpus(text: str) -> int:
-    """How many GPUs: all (ALL_OF_NODE), a number, or Docker's long form, count=2,capabilities=gpu. Raises BadValue."""
-    said = dict(part.partition("=")[::2] for part in text.replace('"', "").split(","))
-    count = said.pop("count", "all") if "=" in text else text
+    """How many GPUs: all (ALL_OF_NODE), a number, or Docker's long form, count=2,capabilities=gpu.
+
+    There a value without a key is the count, and the default is one. Raises BadValue.
+    """
+    said = {}
+    for field in split_fields(text) or [""]:
+        key, equals, value = field.partition("=")
+        if equals:
+            said[key] = value
+        elif "capabilities" not in said or key == "all" or key.lstrip("-").isdigit():
+            # Other words go on a list of capabilities whose quotes the shell has taken.
+            said["count"] = key
+    count = said.get("count", "1")
     if "device" in said:
         raise BadValue(text, "a number or all is needed: the scheduler chooses which")
-    if count != "all" and not (count.isascii() and count.isdigit()):
+    if count in ("all", "-1"):
+        return ALL_OF_NODE
+    if not (count.isascii() and count.isdigit()):
         raise BadValue(text, "a number or all is needed")
-    return ALL_OF_NODE if count == "all" else int(count)
+    return int(count)

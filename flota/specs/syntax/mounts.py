@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from posixpath import isabs, normpath
 
 from flota.specs.errors import BadValue, SpecError, did_you_mean
@@ -59,19 +60,25 @@ def octal_mode(text: str, whole: object) -> int:
     return mode
 
 
-def parse_mount(text: str, folder: str = "") -> Mount:
-    """A mount of `--mount`; a bind's source that begins with a dot is taken from `folder`. Raises BadValue."""
+def parse_mount(text: str, folder: str = "", warn: Callable[[str], None] = lambda _: None) -> Mount:
+    """A mount of `--mount`; a bind's source that begins with a dot is taken from `folder`.
+
+    `warn` is told of parts that are ignored. Raises BadValue.
+    """
     mount = Mount(type=Mount.TYPE_VOLUME)
     prefixes: set[str] = set()
     text = text.strip()
     for field in split_fields(text):
         if (key := field.partition("=")[0]) != key.strip():
-            raise BadValue(text, f"a blank stands before or after the key in {field!r}")
+            warn(f"--mount {text!r}: the blanks around the key in {field!r} are ignored; Docker refuses them")
     said = {}
     for typed, value in read_pairs(text, _KEYS, _ALONE):
         key = _SYNONYMS.get(typed, typed)
         said[key] = value.lower()
-        _set(mount, key, value, text)
+        if key in ("volume-label", "volume-opt") and value.startswith("="):
+            warn(f"--mount {text!r}: {key}={value} is ignored: it has no name")
+        else:
+            _set(mount, key, value, text)
         prefixes.add(key.split("-")[0])
     kind = word(Mount.Type, mount.type)
     for other in words(Mount.Type):
@@ -80,8 +87,9 @@ def parse_mount(text: str, folder: str = "") -> Mount:
     recursive = said.get("bind-recursive")
     if recursive == "readonly" and not mount.read_only:
         raise BadValue(text, "bind-recursive=readonly needs readonly, too")
-    if recursive == "readonly" and said.get("bind-propagation") != "rprivate":
-        raise BadValue(text, "bind-recursive=readonly needs bind-propagation=rprivate, too")
+    # With another propagation, what the node mounts there later would be writable.
+    if recursive == "readonly" and said.get("bind-propagation", "rprivate") not in ("rprivate", "private"):
+        raise BadValue(text, "bind-recursive=readonly needs bind-propagation=rprivate")
     if folder and mount.type == Mount.TYPE_BIND and mount.source.startswith("."):
         mount.source = absolute(mount.source, folder)
     check_mount(mount, text)
@@ -117,10 +125,10 @@ def _set(mount: Mount, key: str, value: str, whole: str) -> None:
         case "volume-driver":
             mount.volume_driver.name = value
         case "volume-opt":
-            name, option = _named(value, key, whole)
+            name, option = value.partition("=")[::2]
             mount.volume_driver.options[name] = option
         case "volume-label":
-            name, label = _named(value, key, whole)
+            name, label = value.partition("=")[::2]
             mount.volume_labels[name] = label
         case "affinity":
             if value != "node":
@@ -142,13 +150,6 @@ def _set(mount: Mount, key: str, value: str, whole: str) -> None:
             mount.tmpfs_mode = octal_mode(value, whole)
         case _:
             raise BadValue(whole, f"the key {key!r} is not known{did_you_mean(key, _KEYS)}")
-
-
-def _named(value: str, key: str, whole: str) -> tuple[str, str]:
-    name, _, rest = value.partition("=")
-    if not name:
-        raise BadValue(whole, f"{key}=NAME=VALUE is needed")
-    return name, rest
 
 
 def check_mount(mount: Mount, whole: object) -> None:

@@ -53,20 +53,60 @@ def test_variables_and_removals() -> None:
     assert not _made("-p 80-81:80-81", "--publish-rm 80-81").endpoint.ports
 
 
+def test_a_ulimit_is_removed_by_its_name_whatever_the_values() -> None:
+    assert not _made("--ulimit core=1", "--ulimit-rm core=2:3").task.container.ulimits
+
+
 @pytest.mark.parametrize(
-    ("create", "update", "words"),
+    ("text", "count"),
     [
-        ("--host a:b=::1", "", "HOST:ADDRESS"),
-        ("--dns-search 17.", "", "a domain name"),
-        ("--mount 'target=/a, source=v'", "", "a blank"),
-        ("--mount target=/a --mount source=v,target=/a", "", "duplicate mount target"),
-        ("--mount type=bind,src=/a,dst=/a,bind-recursive=readonly", "", "needs readonly"),
-        ("--mount type=bind,src=/a,dst=/a,ro,bind-recursive=readonly", "", "needs bind-propagation"),
-        ("--generic-resource ssd=1 --generic-resource ssd=2", "", "duplicate generic resource"),
-        ("", "--generic-resource-rm ssd", "does not have it"),
-        ("--network name=n,alias=a", "--network-add n", "already attached"),
+        ("-1", -1),
+        ("count=-1", -1),
+        ("2,driver=nvidia", 2),
+        ("driver=nvidia", 1),
+        ("all,capabilities=video,compute", -1),
     ],
 )
-def test_refusals(create: str, update: str, words: str) -> None:
+def test_gpus(text: str, count: int) -> None:
+    assert [each.count for each in created("--gpus", text).task.resources.reservations.generic] == [count]
+
+
+READ_ONLY = "--mount type=bind,src=/a,dst=/a,ro"
+
+
+@pytest.mark.parametrize(
+    ("create", "update", "same_as", "warning"),
+    [
+        ("--dns-search 17.", "--dns-search-rm 17. --dns-rm nonsense", "", "has no letter"),
+        ("--mount 'target=/a, source=v'", "", "--mount target=/a,source=v", "blanks"),
+        ("--mount target=/a,volume-label==x", "", "--mount target=/a", "has no name"),
+        ("--mount target=/a --mount source=v,target=/a", "", "--mount target=/a,source=v", "duplicate mount target"),
+        ("--mount target=/a --mount target=/a", "", "--mount target=/a", ""),
+        (f"{READ_ONLY},bind-recursive=readonly", "", READ_ONLY, ""),
+        ("--generic-resource ssd=1 --generic-resource ssd=2", "", "--generic-resource ssd=2", "duplicate generic"),
+        ("--generic-resource a=1", "--generic-resource-rm ssd", "--generic-resource a=1", "does not have it"),
+        ("--network name=n,alias=a", "--network-add n", "--network name=n,alias=a", "already attached"),
+        ("-e UNSET_HERE=1", "--env-add UNSET_HERE", "-e UNSET_HERE=1", "keeps its own"),
+        ("-e UNSET_HERE=1 -e UNSET_HERE", "", "-e UNSET_HERE=1", "keeps its own"),
+        ("-e UNSET_HERE=1", "--env-rm UNSET_HERE --env-add UNSET_HERE", "-e UNSET_HERE", "it is unset"),
+    ],
+)
+def test_what_earlier_releases_accepted_still_works(create: str, update: str, same_as: str, warning: str) -> None:
+    warnings: list[str] = []
+    spec = updated(created(*shlex.split(create), warn=warnings.append), *shlex.split(update), warn=warnings.append)
+    assert spec == created(*shlex.split(same_as))
+    assert [warning in each for each in warnings] == [True] * bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("create", "words"),
+    [
+        ("--host a:b=::1", "HOST:ADDRESS"),
+        ("--dns-search 17-.", "a domain name"),
+        ("--mount type=bind,src=/a,dst=/a,bind-recursive=readonly", "needs readonly"),
+        (f"{READ_ONLY},bind-recursive=readonly,bind-propagation=rslave", "needs bind-propagation"),
+    ],
+)
+def test_refusals(create: str, words: str) -> None:
     with pytest.raises(BadFlag, match=words):
-        _made(create, update)
+        _made(create)

@@ -13,24 +13,25 @@ from flota.cli.commands.service_update import update
 from flota.cli.environment import read_environment
 from flota.cli.failures import describe
 from flota.cli.service.flags import changed_spec, spec_of_flags
+from flota.cli.service.lists import Warn
 from flota.client.errors import InvalidInput
 from flota.v1.specs_pb2 import ServiceSpec
 
 ONE = "replicated { replicas: 1 }"
 
 
-def created(*argv: str) -> ServiceSpec:
+def created(*argv: str, warn: Warn = print) -> ServiceSpec:
     """The spec of `service create ARGV busybox`."""
     flags = create.make_context("create", [*argv, "busybox"]).params
     image, arguments = flags.pop("image"), flags.pop("arguments")
     flags["env"] = read_environment(flags["env_file"], flags["env"], os.environ)
-    return spec_of_flags(image, arguments, flags)
+    return spec_of_flags(image, arguments, flags, warn)
 
 
-def updated(before: ServiceSpec, *argv: str, networks: dict[str, str] | None = None) -> ServiceSpec:
+def updated(before: ServiceSpec, *argv: str, networks: dict[str, str] | None = None, warn: Warn = print) -> ServiceSpec:
     """The spec after `service update ARGV web`."""
     flags: dict[str, Any] = update.make_context("update", [*argv, "web"]).params
-    return changed_spec(before, flags, networks or {})
+    return changed_spec(before, flags, networks or {}, warn)
 
 
 def spec(text: str, mode: str = ONE) -> ServiceSpec:
