@@ -9,6 +9,7 @@ from flota.specs.syntax.devices import parse_device_rule
 from flota.v1.containers_pb2 import HostOptions, Throttle
 from flota.worker.runtime.container import BadContainer
 
+_SHARED_MEMORY = ("/dev/shm", "shm")
 _THROTTLES = {
     Throttle.KIND_READ_BYTES: "throttleReadBpsDevice",
     Throttle.KIND_WRITE_BYTES: "throttleWriteBpsDevice",
@@ -29,6 +30,8 @@ def add(config: dict[str, Any], options: HostOptions) -> None:
         resources["devices"].append({"allow": True} | {k: v for k, v in rule._asdict().items() if v is not None})
     for throttle in options.throttles:
         resources.setdefault("blockIO", {}).setdefault(_THROTTLES[throttle.kind], []).append(_limit(throttle))
+    if options.no_shared_memory:
+        config["mounts"] = [one for one in config["mounts"] if (one["destination"], one["source"]) != _SHARED_MEMORY]
     if options.host_cgroup_namespace:
         linux["namespaces"] = [one for one in linux["namespaces"] if one["type"] != "cgroup"]
     for namespace in linux["namespaces"]:

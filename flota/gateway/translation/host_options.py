@@ -20,7 +20,9 @@ THROTTLES = {
 def host_options(host: Fields) -> HostOptions:
     """`pid_namespace_of` is the container as the request names it. Raises InvalidArgument."""
     options = HostOptions(
-        device_rules=host.texts("DeviceCgroupRules"), host_cgroup_namespace=host.text("CgroupnsMode") == "host"
+        device_rules=host.texts("DeviceCgroupRules"),
+        host_cgroup_namespace=host.text("CgroupnsMode") == "host",
+        no_shared_memory=host.text("IpcMode") == "none",
     )
     for rule in options.device_rules:
         try:

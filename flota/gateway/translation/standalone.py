@@ -78,6 +78,8 @@ def plain_container(
         made.options.CopyFrom(options)
     if options.pid_namespace_of:
         task.spec.container.pid = ""
+    if options.no_shared_memory:
+        task.spec.container.ipc = ""
     driver = host.text("VolumeDriver")
     if driver not in ("", "local") and any(each.type == Mount.TYPE_VOLUME for each in task.spec.container.mounts):
         raise Unsupported(f"invalid {host.at('VolumeDriver')} {driver!r}: the only volume driver is local")

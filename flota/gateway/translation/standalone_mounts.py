@@ -49,7 +49,7 @@ def mounts(given: Fields, host: Fields, image: Mapping[str, Any], lent: Lent) ->
         if posixpath.normpath(target) not in taken:
             taken.add(posixpath.normpath(target))
             yield Mount(type=Mount.TYPE_VOLUME, target=target)
-    if (shared := host.number("ShmSize")) and _SHM not in taken:
+    if (shared := host.number("ShmSize")) and _SHM not in taken and host.text("IpcMode") != "none":
         yield Mount(type=Mount.TYPE_TMPFS, target=_SHM, tmpfs_size_bytes=shared, tmpfs_mode=0o1777)
 
 

@@ -20,7 +20,7 @@ from flota.v1.network_options import BINDING_OPTION, FALSE, IPVLAN, MACVLAN, MTU
 _OF_WINDOWS = ("CpuCount", "CpuPercent", "IOMaximumIOps", "IOMaximumBandwidth")
 # Name in HostConfig → values that change nothing.
 _HOST: Mapping[str, tuple[Any, ...]] = {
-    "IpcMode": ("", "private", "shareable", "host"),
+    "IpcMode": ("", "private", "shareable", "host", "none"),
     "UTSMode": ("", "host"),
     "UsernsMode": ("", "host"),
     "CgroupnsMode": ("", "private", "host"),

@@ -190,12 +190,15 @@ class HostOptions(_message.Message):
     HOST_CGROUP_NAMESPACE_FIELD_NUMBER: _builtins.int
     PID_NAMESPACE_OF_FIELD_NUMBER: _builtins.int
     PID_NAMESPACE_PATH_FIELD_NUMBER: _builtins.int
+    NO_SHARED_MEMORY_FIELD_NUMBER: _builtins.int
     host_cgroup_namespace: _builtins.bool
     """It sees the node's control groups."""
     pid_namespace_of: _builtins.str
     """The container whose processes it sees."""
     pid_namespace_path: _builtins.str
     """Where that namespace is; set for each run."""
+    no_shared_memory: _builtins.bool
+    """Nothing is mounted at /dev/shm."""
     @_builtins.property
     def device_rules(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """More devices that it may open or create: TYPE MAJOR:MINOR PERMISSIONS"""
@@ -210,10 +213,11 @@ class HostOptions(_message.Message):
         host_cgroup_namespace: _builtins.bool = ...,
         pid_namespace_of: _builtins.str = ...,
         pid_namespace_path: _builtins.str = ...,
+        no_shared_memory: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_rules", b"device_rules", "host_cgroup_namespace", b"host_cgroup_namespace", "pid_namespace_of", b"pid_namespace_of", "pid_namespace_path", b"pid_namespace_path", "throttles", b"throttles"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["device_rules", b"device_rules", "host_cgroup_namespace", b"host_cgroup_namespace", "no_shared_memory", b"no_shared_memory", "pid_namespace_of", b"pid_namespace_of", "pid_namespace_path", b"pid_namespace_path", "throttles", b"throttles"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

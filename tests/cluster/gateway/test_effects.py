@@ -105,7 +105,8 @@ def test_a_bridge_has_ipv6_and_links_are_names_for_one_container(client: Any, ru
 
 def test_options_that_services_lack_take_effect(run: Callable[..., Any]) -> None:
     first = run(["sleep", "1234"])
-    second = run(pid_mode=f"container:{first.id}", device_cgroup_rules=["c 240:* rm"])
+    second = run(pid_mode=f"container:{first.id}", device_cgroup_rules=["c 240:* rm"], ipc_mode="none")
+    assert [_said(one, "grep -c /dev/shm /proc/mounts") for one in (first, second)] == ["1", "0"]
     assert "sleep 1234" in _said(second, "ps")
     # No driver has this number, so opening it fails either way, but for different reasons.
     opened = "mknod /dev/local c 240 0 && cat /dev/local"
