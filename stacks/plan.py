@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
 from flota.specs.defaults import with_defaults
+from flota.specs.replicas import most_replicas
 from flota.specs.schedules import asks_for_runs
 from flota.specs.service_tasks import is_another
 from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
@@ -258,7 +259,7 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
         return Step("service", name, "change", changes)
     tasks = there.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
-    tasks = min(tasks, new.replicated.replicas) if new.HasField("replicated") else tasks
+    tasks = min(tasks, most_replicas(new)) if new.HasField("replicated") else tasks
     return Step(
         "service",
         name,

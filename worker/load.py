@@ -60,6 +60,7 @@ class LoadReporter:
         stub, clock = LoadStub(channel), asyncio.get_running_loop().time
         await self._traffic.read()
         before, since, interval = await self._cpu_times(), clock(), _INTERVAL
+        had_requests = False
         while self._tasks or self._traffic.is_needed:
             await asyncio.sleep(interval)
             if retired.is_set():
@@ -69,7 +70,9 @@ class LoadReporter:
             for task_id in times.keys() & before.keys():
                 report.cpus[task_id] = max(0, times[task_id] - before[task_id]) / 1e9 / report.seconds
             before, since = times, now
-            if not (report.requests or report.cpus):
+            # The first report without requests tells the leader that they have ceased.
+            is_news, had_requests = bool(report.requests or report.cpus or had_requests), bool(report.requests)
+            if not is_news:
                 continue
             try:
                 interval = max(_INTERVAL, (await stub.ReportLoad(report, timeout=_LIMIT)).interval)

@@ -22,7 +22,7 @@ from flota.v1.image_references import ImageReference
 from flota.v1.local_pb2 import GetBuildCacheResponse, Image
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Network, Node, Service, Task
-from flota.v1.task_states import is_terminal, short_name, task_name
+from flota.v1.task_states import is_terminal, short_name, slot_name, task_name
 from flota.v1.types_pb2 import Volume
 from flota.v1.volume_labels import ANONYMOUS
 from flota.v1.volume_use import is_dangling
@@ -311,7 +311,7 @@ class ServiceTask:
 
 
 def _task_name(wanted: Filters, one: ServiceTask) -> bool:
-    place = f"{one.task.service_annotations.name}.{one.task.slot or one.task.node_id}"
+    place = f"{one.task.service_annotations.name}.{slot_name(one.task.slot) or one.task.node_id}"
     return wanted.starts("name", place, task_name(one.task))
 
 

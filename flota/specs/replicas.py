@@ -11,6 +11,14 @@ def replicas_of(service: Service) -> int:
     return within_bounds(spec, service.scale.replicas or given) if spec.autoscale.max_replicas else given
 
 
+def scale_refusal(service: Service) -> str:
+    """Why a service that autoscales takes no number of replicas."""
+    return (
+        f"the replicas of service {service.spec.annotations.name} follow its load, and are {replicas_of(service)} now: "
+        "change --replicas-min or --replicas-max, or end that with --replicas-max 0"
+    )
+
+
 def within_bounds(spec: ServiceSpec, replicas: int) -> int:
     """The nearest number that autoscaling allows. Never 0: a service without tasks sleeps."""
     return min(max(replicas, spec.autoscale.min_replicas, 1), spec.autoscale.max_replicas)

@@ -22,6 +22,7 @@ from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task, VolumeHome
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
+from flota.v1.task_states import slot_name
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, TaskState, UpdateStatus
 
 T = TypeVar("T")
@@ -134,7 +135,7 @@ def _task(task: Task, old: StoreObject | None, store: Store) -> tuple[str, dict[
     ended = task.status.state > TaskState.TASK_STATE_RUNNING
     exit_code = task.status.container.exit_code if ended else 0
     return _REPORTED_STATES.get(task.status.state, ""), {
-        "name": f"{name}.{task.slot or hostname or task.node_id}",
+        "name": f"{name}.{slot_name(task.slot) or hostname or task.node_id}",
         "service": name,
         "service.id": task.service_id,
         "node": hostname,

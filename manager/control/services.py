@@ -15,7 +15,7 @@ from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
-from flota.specs.replicas import replicas_of
+from flota.specs.replicas import replicas_of, scale_refusal
 from flota.specs.rules.task import OVER_NODES, unknown_keys
 from flota.specs.schedules import schedule_warnings
 from flota.v1.control_pb2 import (
@@ -161,18 +161,20 @@ def update_as_requested(tx: Transaction, op: Operation, request: UpdateServiceRe
     if request.rollback == UpdateServiceRequest.ROLLBACK_PREVIOUS:
         return services.roll_back_service(tx, op, request.service_id, request.rollback_to, request.version)
     spec = spec_of("service", request)
-    _check_not_scaled(find(tx.services, "service", request.service_id), spec)
+    _keep_replicas(find(tx.services, "service", request.service_id), spec)
     return services.update_service(tx, op, request.service_id, spec, request.version, request.as_given)
 
 
-def _check_not_scaled(stored: Service, spec: ServiceSpec) -> None:
+def _keep_replicas(stored: Service, spec: ServiceSpec) -> None:
     """A number of replicas would have no effect beside autoscaling. Raises FailedPrecondition."""
     old, new = stored.spec.autoscale, spec.autoscale
-    if old.max_replicas and new.max_replicas and spec.replicated.replicas != stored.spec.replicated.replicas:
-        raise FailedPrecondition(
-            f"the replicas of service {spec.annotations.name} follow its load, and are {replicas_of(stored)} now: "
-            "change --replicas-min or --replicas-max, or end that with --replicas-max 0"
-        )
+    if not (old.max_replicas and new.max_replicas):
+        return
+    if spec.replicated.replicas == replicas_of(stored):
+        # Docker's clients send back the number that they were shown.
+        spec.replicated.CopyFrom(stored.spec.replicated)
+    elif spec.replicated.replicas != stored.spec.replicated.replicas:
+        raise FailedPrecondition(scale_refusal(stored))
 
 
 def _warnings(spec: ServiceSpec) -> list[str]:

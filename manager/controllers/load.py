@@ -60,6 +60,8 @@ class LoadController(LoadServicer, WatchLoop):
         self._services: dict[str, _Measured] = {}
         # Task → when it was reported, and the CPUs that it used.
         self._cpus: dict[str, tuple[float, float]] = {}
+        # Node → the services in its last report.
+        self._reported: dict[str, set[str]] = {}
         self._next_look = 0.0
 
     async def ReportLoad(self, request: ReportLoadRequest, context: Any) -> ReportLoadResponse:
@@ -76,11 +78,16 @@ class LoadController(LoadServicer, WatchLoop):
             task = self._store.tasks.get(task_id)
             if task is not None and task.node_id == node_id and 0 <= cpus < math.inf:
                 self._cpus[task_id] = now, cpus
+        # A report names every service that had requests at the node.
+        for service_id in self._reported.pop(node_id, ()):
+            if (earlier := self._services.get(service_id)) is not None:
+                earlier.rates.pop(node_id, None)
         for one in report.requests if 0.01 < report.seconds < math.inf else ():
             known, service = self._services.get(one.service_id), self._store.services.get(one.service_id)
             if known is None or service is None:
                 continue
             known.rates[node_id] = now, one.arrived / report.seconds
+            self._reported.setdefault(node_id, set()).add(one.service_id)
             if _is_counting(service) and _is_sound(one.canary) and _is_sound(one.baseline):
                 if known.counts.counted_since != service.gate.counted_since:
                     known.counts = Gate(counted_since=service.gate.counted_since)
@@ -94,6 +101,7 @@ class LoadController(LoadServicer, WatchLoop):
     def _begin(self) -> Iterator[None]:
         self._services.clear()
         self._cpus.clear()
+        self._reported.clear()
         for service in self._store.services:
             self._take_service(service)
             yield

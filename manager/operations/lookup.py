@@ -14,7 +14,7 @@ from flota.v1.audit_pb2 import AuditPage
 from flota.v1.control_pb2 import ListFilters
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
-from flota.v1.task_states import task_name
+from flota.v1.task_states import slot_name, task_name
 
 M = TypeVar("M", Node, Service, Task, Network, Secret, Config)
 
@@ -88,7 +88,10 @@ def _answers_to(thing: StoreObject) -> set[str]:
     names = {name_of(thing)}
     if isinstance(thing, Task):
         # A name in a filter of tasks may be the service's, or service.slot.
-        names |= {thing.service_annotations.name, f"{thing.service_annotations.name}.{thing.slot or thing.node_id}"}
+        names |= {
+            thing.service_annotations.name,
+            f"{thing.service_annotations.name}.{slot_name(thing.slot) or thing.node_id}",
+        }
     elif not isinstance(
         thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject
     ):

@@ -153,9 +153,18 @@ def _with_update_status(changed: Service, stored: Service, now: float) -> Servic
     same_tasks = (new.task, new.endpoint, new.stopped) == (old.task, old.endpoint, old.stopped)
     if not same_tasks or not (update_status.is_under_way(stored) or update_status.is_paused(stored)):
         changed.ClearField("update_status")
-    elif new == old or (update_status.has_failed(stored) and not is_scaling(old, new)):
+    elif new == old or (update_status.has_failed(stored) and not _only_scales(old, new)):
         return update_status.resumed(changed, now)
     return changed
+
+
+def _only_scales(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether the specs differ only in their number of replicas, or in how that follows the load."""
+    first, second = ServiceSpec(), ServiceSpec()
+    for copy, spec in ((first, old), (second, new)):
+        copy.CopyFrom(spec)
+        copy.ClearField("autoscale")
+    return is_scaling(first, second)
 
 
 def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:

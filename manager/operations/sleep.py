@@ -6,17 +6,21 @@ from flota.manager.clock import timestamp
 from flota.manager.store import Transaction
 from flota.specs.service_tasks import is_idle
 from flota.v1.objects_pb2 import Service
+from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import UpdateStatus
 
 _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
 def put_to_sleep(tx: Transaction, due: Collection[str], now: float) -> list[str]:
-    """Put those to sleep that are not being updated; returns their names."""
+    """Put those to sleep that are not being updated and run no release command; returns their names."""
     slept = []
     for service_id in due:
         service = tx.services.get(service_id)
         if service is None or is_idle(service) or service.update_status.state in _MOVING:
+            continue
+        # It may outlast its update, and be a migration.
+        if not all(map(is_terminal, tx.tasks.by("slot", (service_id, RELEASE_SLOT)))):
             continue
         changed = Service()
         changed.CopyFrom(service)

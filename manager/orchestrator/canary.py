@@ -5,7 +5,7 @@ A canary that is worse than the old version, crashes or does not start rolls the
 """
 
 import math
-from itertools import count, islice
+from itertools import chain, count, islice
 
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator import gate_status, update_status
@@ -35,7 +35,9 @@ def advance(service: Service, world: World, decision: Decision) -> Service:
     tasks = world.tables.tasks.by("service", service.id)
     if gate.step >= len(config.steps):
         return gate_status.opened(service, "the canary's steps were removed", world.now)
-    old = (task for task in tasks if is_replica(task) and is_wanted(task))
+    # A service that wakes or starts gets its replicas, of the old version, by this very decision.
+    made = (task for group in decision.groups for task in group.create if isinstance(task, Task))
+    old = (task for task in chain(tasks, made) if is_replica(task) and is_wanted(task))
     if not any(is_outdated(service, task, world.node(task.node_id)) for task in old):
         # There is no other version to compare with.
         return gate_status.opened(service, "", world.now)

@@ -32,6 +32,8 @@ def _begun(service: Service, world: World) -> Service:
     changed = Service()
     changed.CopyFrom(service if is_begun else update_status.begun(service, "update in progress", world.now))
     changed.gate.since.CopyFrom(timestamp(world.now))
+    # After `service stop` or `restart` there are other canaries: their step has its whole time.
+    changed.gate.ClearField("counted_since")
     return changed
 
 

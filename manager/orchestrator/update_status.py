@@ -84,6 +84,8 @@ def failed(service: Service, because: str, failure: str, task_id: str, now: floa
         changed = _in_state(service, UpdateStatus.STATE_ROLLBACK_STARTED, f"update rolled back {because}", now)
         changed.update_status.started_at.CopyFrom(timestamp(now))
         changed.spec.CopyFrom(service.previous_spec)
+        # The update may have been made while the service was stopped.
+        changed.spec.stopped = service.spec.stopped
         changed.spec_version.CopyFrom(service.previous_spec_version)
         changed.ClearField("previous_spec")
         changed.ClearField("previous_spec_version")

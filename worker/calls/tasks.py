@@ -10,7 +10,7 @@ from flota.base.background import cancel
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import short_name, task_name
+from flota.v1.task_states import short_name, slot_name, task_name
 from flota.v1.tasks_pb2 import (
     AttachRequest,
     AttachResponse,
@@ -264,7 +264,7 @@ def runs(status: TaskStatus) -> bool:
 
 
 def _place(task: Task) -> str:
-    return f"{task.service_annotations.name}.{task.slot or task.node_id}"
+    return f"{task.service_annotations.name}.{slot_name(task.slot) or task.node_id}"
 
 
 async def _top(pids: set[int], arguments: Sequence[str]) -> TopResponse:

@@ -68,12 +68,16 @@ async def scale(
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
     from flota.client.services import set_replicas
+    from flota.specs.replicas import scale_refusal
 
     wanted = [_scale(text) for text in scales]
     found = await lookup.every(session, lookup.service, [name for name, _ in wanted])
     services = []
     for (name, replicas), service in zip(wanted, found, strict=True):
         try:
+            if service.spec.autoscale.max_replicas:
+                # The managers take the number in the spec, or the present one, for no change.
+                raise InvalidInput(scale_refusal(service))
             set_replicas(service.spec, replicas)
         except InvalidInput as error:
             raise CommandFailed(f"{name}: {error}") from None

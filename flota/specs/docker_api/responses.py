@@ -13,6 +13,7 @@ from flota.specs.docker_api.shapes import Json, driver, head, named, some
 from flota.specs.docker_api.shown_spec import service_spec, task_spec
 from flota.specs.docker_api.values import time_of, word
 from flota.specs.docker_json import to_json
+from flota.specs.replicas import replicas_of
 from flota.specs.syntax.units import nanoseconds_of
 from flota.specs.words import word as word_of
 from flota.v1 import log_drivers
@@ -42,6 +43,9 @@ PLUGINS = [
 def service(service: objects.Service) -> Json:
     """GET /services/{id}"""
     shape = head(service) | {"Spec": service_spec(service.spec)}
+    if service.spec.autoscale.max_replicas:
+        # Docker's client waits until exactly this many tasks run.
+        shape["Spec"]["Mode"] = {"Replicated": {"Replicas": replicas_of(service)}}
     if service.HasField("repeated_spec_version") and service.repeated_spec_version == service.spec_version:
         shape["PreviousSpec"] = service_spec(service.spec)
     elif service.HasField("previous_spec"):

@@ -13,6 +13,7 @@ from flota.specs.task_templates import expand
 from flota.specs.volume_writers import is_only_writer
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
 _SHARES = ("nfs", "nfs4", "cifs", "smb3")
@@ -55,7 +56,7 @@ def planned(tables: ReadTables) -> dict[str, Series]:
 
 def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTables) -> Iterator[Series]:
     """A volume that no task has created yet has none."""
-    tasks = tables.tasks.by("service", service.id)
+    tasks = list(filter(is_replica, tables.tasks.by("service", service.id)))
     wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
     blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
     for name in sorted({expand(mount.source, blank, None, slot) for slot in _slots(service, tasks, tables)}):
@@ -128,7 +129,8 @@ def running_task(series: Series, tables: ReadTables) -> Task | None:
     """The task in which the plan's commands run."""
     tasks = tables.tasks.by("service", series.service.id) if series.service is not None else []
     there = (task for task in tasks if task.node_id == series.node_id and _runs(task))
-    return next(iter(mounting(series.volume, there)), None)
+    # A canary may be removed between the plan's two commands.
+    return min(mounting(series.volume, there), key=lambda task: not is_replica(task), default=None)
 
 
 def _runs(task: Task) -> bool:

@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 
 from flota.manager.scheduler import homes
 from flota.manager.store import ReadTables
+from flota.specs.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task, VolumeHome
-from flota.v1.task_states import is_terminal
+from flota.v1.task_states import is_canary, is_release, is_terminal
 from flota.v1.types_pb2 import TaskState
 
 
@@ -81,8 +82,12 @@ def services_of(some: list[VolumeHome], tables: ReadTables) -> list[Service]:
 
 
 def _slots(service: Service, node_id: str, tables: ReadTables) -> Iterator[tuple[Task, list[Task]]]:
-    slots: dict[int, list[Task]] = {slot: [] for slot in range(1, max(service.spec.replicated.replicas, 1) + 1)}
+    replicas = replicas_of(service) if service.spec.HasField("replicated") else 1
+    slots: dict[int, list[Task]] = {slot: [] for slot in range(1, max(replicas, 1) + 1)}
     for task in tables.tasks.by("service", service.id):
+        # A release command mounts no volume, and a canary that has ended gets no successor in its slot.
+        if is_release(task) or (is_canary(task) and is_terminal(task)):
+            continue
         # A slot that was scaled away keeps its volume.
         in_slot = slots.setdefault(task.slot, [])
         if not is_terminal(task) and task.node_id in ("", node_id):

@@ -26,6 +26,7 @@ from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
 from flota.specs.task_images import only_copy_warnings
 from flota.v1.objects_pb2 import Node, Service
+from flota.v1.releases_pb2 import Gate
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeState, UpdateStatus
 
@@ -98,10 +99,9 @@ async def short_services(store: Store, now: float) -> AsyncIterator[Condition]:
             last = max(troubled, key=lambda task: task.meta.version.index, default=None)
             why = f"waits for {service.waits_for}" if service.waits_for else reason(last) if last is not None else ""
             text = f"service {service.spec.annotations.name} has {status.running_tasks} of {wanted} replicas"
-            # An update takes replicas away by design, and ends with a verdict of its own.
-            yield Condition(
-                service.id, text + (f": {why}" if why else ""), REPLICAS_AFTER, unknown=is_under_way(service)
-            )
+            # An update takes replicas away by design, and ends with a verdict of its own. A canary takes none.
+            is_updating = is_under_way(service) and service.gate.stage != Gate.STAGE_CANARY
+            yield Condition(service.id, text + (f": {why}" if why else ""), REPLICAS_AFTER, unknown=is_updating)
         if len(tasks) > 50:
             await asyncio.sleep(0)
 

@@ -27,7 +27,7 @@ from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.stack_pb2 import DeployInput, StackChange
 from flota.v1.stack_records import is_record
-from flota.v1.task_states import is_wanted
+from flota.v1.task_states import is_replica, is_wanted
 
 M = TypeVar("M", Service, Network, Secret, Config)
 _RESOLVE_IMAGE = ("always", "changed", "never")
@@ -108,7 +108,7 @@ async def make_plan(
     seen = replace(state, secrets=secrets, all_networks={network.id: network for network in store.networks})
 
     def work() -> Plan:
-        seen.tasks = {key: sum(map(is_wanted, own)) for key, own in tasks.items()}
+        seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
         prune = given.prune or rollback
         return plan(
             stack, seen, prune=prune, keep_objects=rollback, resolve_image=resolve_image, same_secret=same_secret

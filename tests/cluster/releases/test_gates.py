@@ -128,7 +128,7 @@ def test_only_a_version_that_passes_replaces_tasks(swarm: Swarm, tmp_path: Path)
 def _follows_the_load(shop: Shop) -> None:
     flota, visitors = shop.node.flota, shop.visitors
     flota("service", "update", "--replicas-max", "3", "--target-requests", "5", "--scale-down-after", "3s", "shop_web")
-    refused = shop.node.exec(["flota", "service", "scale", "shop_web=7"], check=False)
+    refused = shop.node.exec(["flota", "service", "scale", "shop_web=2"], check=False)
     assert "follow its load" in refused.stderr
     wait_until(lambda: len(shop.replicas()) == 1, "it shrinks without requests", 60)
     with visitors.asking() as answers:

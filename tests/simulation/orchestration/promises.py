@@ -139,6 +139,8 @@ class Promises:
         service = self._world.store.services.get(task.service_id)
         if service is not None and service.scale.changes and task.desired_state == TaskState.TASK_STATE_REMOVE:
             return True
+        if service is not None and service.HasField("asleep_since"):
+            return True
         if service is None or service.spec_version != task.spec_version or service.HasField("update_status"):
             return True
         return any(

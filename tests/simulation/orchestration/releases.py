@@ -23,6 +23,8 @@ class Releases:
     def __init__(self, world: Weather) -> None:
         self.world, self.id = world, ""
         self.rate, self.cpus = 100.0, 0.0
+        # The node that gets them all.
+        self.door = "door"
         self.errors = {"app:bad": 0.2}
         self.latency = {"app:slow": 0.3}
         self._operations = Operations(world.store, world.clock, world.rng)
@@ -70,10 +72,12 @@ class Releases:
         self._running = self.world.spawn(self._controller.run())
 
     async def _report(self) -> None:
+        before = self.door
         while True:
             await asyncio.sleep(2)
             if self.id:
-                self._controller.take("door", self._requests())
+                self._controller.take(before, ReportLoadRequest(seconds=2))
+                self._controller.take(before := self.door, self._requests())
                 for one in self.world.programs(self.id):
                     cpus = {one.task.id: self.cpus / max(1, self.replicas().total())}
                     self._controller.take(one.machine.id, ReportLoadRequest(seconds=2, cpus=cpus))

@@ -117,3 +117,12 @@ def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> Non
     assert longest_short <= 10
     assert used <= 1.3 * needed
     assert len(service.scale.changes) <= 100 * days
+
+
+@story(3)
+async def test_requests_that_go_from_door_to_door_count_once(world: Weather) -> None:
+    web = await running(world, **REQUESTS)
+    for turn in range(12):
+        web.door = f"door{turn % 3}"
+        await asyncio.sleep(6)
+    assert not web.service.scale.changes
