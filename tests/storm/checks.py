@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from tests.storm.releases import canaries_misjudged, load_not_followed, releases_bypassed
 from tests.storm.schedules import instants_lost_or_doubled, notices_repeated
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 
@@ -167,6 +168,9 @@ ROWS = (
     Row("jobs run twice", jobs_run_twice, lambda record: len(record.jobs)),
     Row("scheduled runs lost or doubled", instants_lost_or_doubled, lambda record: len(record.scheduled.ran)),
     Row("notifications repeated", notices_repeated),
+    Row("release commands doubled or bypassed", releases_bypassed, lambda record: len(record.released.starts)),
+    Row("canaries misjudged", canaries_misjudged, lambda record: len(record.released.versions)),
+    Row("replicas that did not follow the load", load_not_followed, lambda record: len(record.released.steps)),
     Row("requests failed outside the seconds of a fault", requests_failed, lambda record: len(record.requests)),
     Row("updates without a true verdict", updates_without_verdict, lambda record: len(record.deploys)),
     Row("services and nodes that did not recover", lambda record: record.unrecovered),

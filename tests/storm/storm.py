@@ -15,7 +15,7 @@ import grpc
 from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
 from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
-from tests.storm import schedules, workloads
+from tests.storm import releases, schedules, workloads
 from tests.storm.record import Event, Record, Request, now
 from tests.storm.witness import Witness
 from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
@@ -44,7 +44,11 @@ class Storm:
         with repeated(self.witness.look, 0.1):
             self._begin()
             with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0):
-                with ThreadPoolExecutor(64) as clients, repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND):
+                with (
+                    ThreadPoolExecutor(64) as clients,
+                    repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND),
+                    self._releases(clients),
+                ):
                     self._rounds(now() + seconds, faults, work)
                     self._recover()
                 self._read_rows()
@@ -128,6 +132,7 @@ class Storm:
         for workload in WORKLOADS.values():
             self.create(workload)
         schedules.begin(self)
+        releases.begin(self)
         self._wait_until_whole()
         if self.record.unrecovered:
             raise RuntimeError(f"the workloads did not start: {self.record.unrecovered[0][1]}")
@@ -222,6 +227,13 @@ class Storm:
         away = self._away()
         port, node = next(entry for entry in self._entries if entry[1].name not in away)
         clients.submit(lambda: self.record.requests.append(_request(node, port)))
+
+    @contextmanager
+    def _releases(self, clients):
+        driver = releases.Driver(self, lambda: self._services(limit=2), self._away, now)
+        with repeated(driver.look, 1.0), repeated(lambda: driver.ask(clients), 1 / releases.REQUESTS_A_SECOND):
+            yield
+            driver.finish()
 
     def _read_schedule(self):
         schedules.look(self, lambda: self._services(limit=2), now())

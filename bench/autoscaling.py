@@ -1,0 +1,79 @@
+"""Time from a tenfold step in requests to enough replicas: `python -m bench.autoscaling [--rounds N] [--json]`.
+
+A lab of a manager and two workers. Busybox's httpd has one replica and the requests for one, through all front doors in
+turn; then ten times as many. A replica counts when it has answered. Needs root and haproxy.
+"""
+
+import argparse
+import http.client
+import itertools
+import json
+import os
+import statistics
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from flota.lab import Lab
+
+GOAL = 10.0
+# Requests a second for each replica.
+_TARGET, _STEP = 10, 10
+# Load within a tenth of the target changes nothing, so nine replicas are enough for the load of ten.
+_ENOUGH = 9
+_CACHE = Path(__file__).parents[1] / ".cache/haproxy"
+_PROGRAM = ("busybox:latest", "sh", "-c", "echo $TASK >/task && exec busybox httpd -f -p 8080 -h /")
+_CALM, _PATIENCE = 8.0, 60.0
+
+
+def answers(lab: Lab, host: str, rate: float, seconds: float) -> Iterator[bytes]:
+    """Ask at this rate; gives the task that has answered each request."""
+    began, nodes = time.monotonic(), itertools.cycle(lab.nodes.values())
+    for number in range(round(rate * seconds)):
+        time.sleep(max(0.0, began + number / rate - time.monotonic()))
+        connection = http.client.HTTPConnection(next(nodes).address, timeout=_PATIENCE)
+        connection.request("GET", "/task", headers={"Host": host})
+        answer = connection.getresponse()
+        task = answer.read()
+        connection.close()
+        if answer.status == 200:
+            yield task
+
+
+def one_round(lab: Lab, name: str, calm: float) -> float:
+    """Seconds until enough replicas have answered. Raises RuntimeError."""
+    host, flota = f"{name}.example.com", lab.nodes["m1"].flota
+    flags = ("--name", name, "--route", host, "--port", "8080", "--init", "--env", "TASK={{.Task.ID}}")
+    flota("service", "create", *flags, "--replicas-max", str(2 * _STEP), "--target-requests", str(_TARGET), *_PROGRAM)
+    tasks = set(answers(lab, host, _TARGET, calm))
+    if len(tasks) != 1:
+        raise RuntimeError(f"{len(tasks)} replicas answered before the step")
+    began = time.monotonic()
+    for task in answers(lab, host, _TARGET * _STEP, _PATIENCE):
+        tasks.add(task)
+        if len(tasks) >= _ENOUGH:
+            took = time.monotonic() - began
+            flota("service", "rm", name)
+            return took
+    raise RuntimeError(f"only {len(tasks)} replicas answered within {_PATIENCE:.0f} s")
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=5, help="steps, each with a new service (5)")
+    parser.add_argument("--json", action="store_true", help="the figures for programs")
+    asked = parser.parse_args()
+    os.environ["PATH"] = os.pathsep.join((os.environ["PATH"], str(_CACHE), "/usr/sbin"))
+    with Lab.up(f"b{os.getpid()}", managers=1, workers=2) as lab:
+        # The steps come at different moments of the two seconds between a node's reports.
+        found = [one_round(lab, f"web{number}", _CALM + 2 * number / asked.rounds) for number in range(asked.rounds)]
+    median = statistics.median(found)
+    if asked.json:
+        print(json.dumps({"enough_replicas_s": median, "longest_s": max(found), "goal_s": GOAL}))
+    else:
+        print(f"enough replicas after {median:.1f} s (median of {len(found)}), {max(found):.1f} s at most")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,193 @@
+"""Release commands, canaries and autoscaling in the storm, and their checks.
+
+`gated` gets one version after the other: some work, some answer 500, and the release command of some fails. Its
+containers note their starts in a file. `elastic` gets requests until it has grown, and then none until it has shrunk.
+"""
+
+import http.client
+import itertools
+import math
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import grpc
+
+from flota.specs.replicas import replicas_of
+from flota.v1.task_states import CANARY_SLOTS
+from flota.v1.types_pb2 import UpdateStatus
+
+REQUESTS_A_SECOND = 5
+LEAST, MOST = 1, 3
+_PATIENCE = 120.0
+_KINDS = ("good", "errors", "unreleasable")
+_NOTE = 'read -r time _ </proc/uptime; echo "$time $VERSION {}" >>/storm/gated'
+_RELEASE = f"""
+{_NOTE.format("release")}
+sleep 3
+case $VERSION in unreleasable*) exit 1 ;; esac
+{_NOTE.format("released")}
+"""
+_SERVER = f"""
+if [ "$SLOT" -gt {CANARY_SLOTS} ]; then role=canary; else role=replica; fi
+{_NOTE.format("$role")}
+case $VERSION in errors*) status=500 ;; *) status=200 ;; esac
+sed "s/return 200/return $status/" /etc/nginx/nginx.conf >/tmp/nginx.conf
+exec nginx -c /tmp/nginx.conf
+"""
+_ENDED = (UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_ROLLBACK_COMPLETED, UpdateStatus.STATE_PAUSED)
+
+
+@dataclass
+class Version:
+    name: str
+    began: float
+    ended: float = math.inf
+    # Why its update failed; empty if it completed.
+    failure: str = ""
+
+
+@dataclass
+class Step:
+    """From `began` on the requests need this many replicas."""
+
+    replicas: int
+    began: float
+    reached: float = math.inf
+
+
+@dataclass
+class Released:
+    # Time, version, and "release", "released", "canary" or "replica".
+    starts: list[tuple[float, str, str]] = field(default_factory=list)
+    versions: list[Version] = field(default_factory=list)
+    steps: list[Step] = field(default_factory=list)
+    most_replicas: int = 0
+
+
+def begin(storm):
+    (storm.folder / "release.sh").write_text(_RELEASE)
+    create = ("service", "create", "--detach", "--mount", f"type=bind,source={storm.folder},target=/storm")
+    storm.flota(
+        *(*create, "--name", "gated", "--replicas", "2", "--route", "gated.test", "--restart-delay", "1s"),
+        *("--env", "VERSION=good0", "--env", "SLOT={{.Task.Slot}}", "--update-monitor", "2s"),
+        *("--release-command", "sh /storm/release.sh", "--release-timeout", "30s", "--update-failure-action=rollback"),
+        *("--canary", "50%:15s", "--canary-min-requests", "10", "--canary-too-few", "rollback"),
+        *("storm/nginx:latest", "sh", "-c", _SERVER),
+    )
+    storm.flota(
+        *(
+            *create,
+            "--name",
+            "elastic",
+            "--route",
+            "elastic.test",
+            "--restart-delay",
+            "1s",
+            "--replicas-max",
+            str(MOST),
+        ),
+        *("--target-requests", "1", "--scale-down-after", "10s", "storm/nginx:latest", "nginx"),
+    )
+    storm.wait(lambda: any(what == "replica" for _, _, what in _starts(storm.folder)), "gated starts")
+
+
+class Driver:
+    """Deploys the next version when the last has its verdict, and changes the load when the replicas have followed."""
+
+    def __init__(self, storm, services, away, now):
+        self._storm, self._services, self._away, self._now = storm, services, away, now
+        self._seen = storm.record.released
+        self._nodes = itertools.cycle(storm.lab.nodes.values())
+        self._is_ending = False
+
+    def ask(self, clients):
+        away = self._away()
+        if (node := next(self._nodes)).name not in away:
+            clients.submit(_request, node.address, "gated.test")
+            if self._seen.steps and self._seen.steps[-1].replicas == MOST:
+                clients.submit(_request, node.address, "elastic.test")
+
+    def look(self):
+        with suppress(grpc.RpcError):
+            services = {service.spec.annotations.name: service for service in self._services()}
+            if {"elastic", "gated"} <= services.keys():
+                self._follow(services["elastic"])
+                self._deploy(services["gated"])
+        self._seen.starts = _starts(self._storm.folder)
+
+    def finish(self):
+        self._is_ending = True
+        self._storm.wait(lambda: all(one.ended < math.inf for one in self._seen.versions), "gated has its verdict")
+        self._storm.wait(lambda: all(one.reached < math.inf for one in self._seen.steps), "elastic follows its load")
+
+    def _follow(self, service):
+        steps, replicas = self._seen.steps, replicas_of(service)
+        self._seen.most_replicas = max(self._seen.most_replicas, service.scale.replicas)
+        if steps and steps[-1].replicas != replicas:
+            return
+        if steps:
+            steps[-1].reached = min(steps[-1].reached, self._now())
+        if not self._is_ending:
+            steps.append(Step(LEAST if replicas == MOST else MOST, self._now()))
+
+    def _deploy(self, service):
+        versions, status = self._seen.versions, service.update_status
+        if versions and versions[-1].ended == math.inf:
+            version = versions[-1]
+            is_current = f"VERSION={version.name}" in service.spec.task.container.env
+            # The verdict on the version before is there until this one's update has been accepted.
+            is_accepted = is_current or any(name == version.name for _, name, _ in self._seen.starts)
+            if is_accepted and status.state in _ENDED:
+                version.ended, version.failure = self._now(), status.failure
+            elif not is_accepted and status.state in (*_ENDED, UpdateStatus.STATE_UNSPECIFIED):
+                self._storm.attempt("service", "update", "--detach", f"--env-add=VERSION={version.name}", "gated")
+        elif not self._is_ending:
+            versions.append(Version(f"{_KINDS[len(versions) % len(_KINDS)]}{len(versions) + 1}", self._now()))
+
+
+def _starts(folder):
+    file = folder / "gated"
+    lines = file.read_text().split("\n")[:-1] if file.exists() else []
+    return [(float(moment), version, what) for moment, version, what in map(str.split, lines)]
+
+
+def _request(address, host):
+    connection = http.client.HTTPConnection(address, timeout=2)
+    with suppress(OSError, http.client.HTTPException):
+        connection.request("GET", "/", headers={"Host": host})
+        connection.getresponse().read()
+    connection.close()
+
+
+def releases_bypassed(record):
+    seen = set()
+    for moment, version, what in record.released.starts:
+        if what == "release" and (version, what) in seen:
+            yield moment, f"the release command of {version} ran again"
+        elif what in ("canary", "replica") and (version, "released") not in seen:
+            yield moment, f"a {what} of {version} started, although its release command had not succeeded"
+        seen.add((version, what))
+
+
+def canaries_misjudged(record):
+    """A fault may cost a working version its release command or its requests, so only a calm time must complete it."""
+    for moment, version, what in record.released.starts:
+        if what == "replica" and version.startswith("errors"):
+            yield moment, f"a replica got {version}, which answers 500"
+    for version in record.released.versions:
+        faults = (one for one in record.events if one.silent or one.disturbs or one.drained)
+        is_calm = not any(one.began <= version.ended and version.began <= one.ended for one in faults)
+        if version.ended == math.inf:
+            yield version.began, f"the update of gated to {version.name} never ended"
+        elif version.name.startswith("good") and version.failure and is_calm:
+            yield version.ended, f"{version.name} works, and failed: {version.failure}"
+
+
+def load_not_followed(record):
+    """Nothing shrinks while a node is silent, so the time counts from the end of the last fault before."""
+    if record.released.most_replicas > MOST:
+        yield record.began, f"elastic had {record.released.most_replicas} replicas"
+    for step in record.released.steps:
+        ends = (min(one.ended, step.reached) for one in record.events if one.silent and one.began <= step.reached)
+        if step.reached == math.inf or step.reached - max([step.began, *ends]) > _PATIENCE:
+            yield step.began, f"elastic did not get {step.replicas} replicas in time"
