@@ -57,13 +57,22 @@ def look(storm, services, now):
     observed.offset = time.time() - now
     with suppress(grpc.RpcError):
         for service in services():
-            for run in all_runs(service.schedule_status) if service.spec.annotations.name == "tick" else ():
-                observed.states[run.planned_at.seconds] = state_word(run)
+            if service.spec.annotations.name == "tick":
+                note_history(observed.states, service.schedule_status)
     observed.ran = [int(datetime.fromisoformat(line).timestamp()) for line in _lines(storm.folder / "ticks")]
     messages = (line.split(" ", 1) for line in _lines(storm.folder / "messages"))
     observed.notices = [
         (float(moment), line) for moment, body in messages if body for line in json.loads(body)["message"].splitlines()
     ]
+
+
+def note_history(states, status):
+    """Instants in a row that got no run share one entry, which has the last of them: it stands for the gap before."""
+    for run in reversed(all_runs(status)):
+        instant = run.planned_at.seconds
+        states[instant] = state_word(run)
+        while run.repeats and (instant := instant - PERIOD) not in states and instant > min(states):
+            states[instant] = state_word(run)
 
 
 def _lines(file):

@@ -2,8 +2,11 @@
 
 import pytest
 
+from flota.manager.operations.runs import pass_over
+from flota.v1.objects_pb2 import ScheduleStatus
+from flota.v1.schedules_pb2 import JobRun
 from tests.storm.record import Record
-from tests.storm.schedules import Observed, instants_lost_or_doubled, notices_repeated
+from tests.storm.schedules import Observed, instants_lost_or_doubled, note_history, notices_repeated
 
 
 @pytest.mark.parametrize(
@@ -18,6 +21,15 @@ from tests.storm.schedules import Observed, instants_lost_or_doubled, notices_re
 def test_instants(states, ran, finding):
     found = [text for _, text in instants_lost_or_doubled(Record(scheduled=Observed(states, ran)))]
     assert [finding in text for text in found] == [True] * bool(finding)
+
+
+@pytest.mark.parametrize(("skipped", "lost"), [((20, 50), 0), ((50,), 3)])
+def test_instants_that_share_an_entry_are_in_the_history(skipped, lost):
+    status, states = ScheduleStatus(active=JobRun(planned_at={"seconds": 10})), {}
+    for instant in skipped:
+        pass_over(status, JobRun.STATE_SKIPPED, instant, "the run before was still going")
+    note_history(states, status)
+    assert len(list(instants_lost_or_doubled(Record(scheduled=Observed(states))))) == lost
 
 
 @pytest.mark.parametrize(("lines", "count"), [(["a", "Resolved: a", "a"], 0), (["a", "a"], 1), (["Resolved: a"], 1)])
