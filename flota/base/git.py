@@ -36,10 +36,10 @@ def passed_on() -> dict[str, str]:
 
 
 class Remote:
-    """One repository. `folder` is private and in memory: it gets the key of SSH."""
+    """One repository. `folder` is private and in memory: it gets the key of SSH. For `nested` see `run`."""
 
-    def __init__(self, url: str, credentials: bytes, known_hosts: str, folder: Path) -> None:
-        self.url, self._hosts_file = url, folder / "known_hosts"
+    def __init__(self, url: str, credentials: bytes, known_hosts: str, folder: Path, nested: bool = False) -> None:
+        self.url, self._hosts_file, self._nested = url, folder / "known_hosts", nested
         settings = dict(_SETTINGS)
         self._environment = passed_on() | {
             "HOME": str(folder),
@@ -88,25 +88,39 @@ class Remote:
     async def git(self, *arguments: str, limit: float) -> bytes:
         """The output of a command that takes at most `limit` seconds. Raises GitError."""
         try:
-            status, output, errors = await run(["git", *arguments], self._environment, self._folder, limit)
+            status, output, errors = await run(
+                ["git", *arguments], self._environment, self._folder, limit, nested=self._nested
+            )
         except FileNotFoundError:
             raise GitError("git is not installed on the leader: apt-get install git") from None
         except TimeoutError:
             raise GitError(f"git did not finish within {limit:g} s") from None
+        if status and b"Host key verification failed" in errors:
+            raise GitError("the SSH server's key is not the known one; if it was replaced: stack follow --known-hosts")
         if status:
             lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
             said = [line for line in lines if not line.startswith(("@", "Warning: Permanently", "hint:"))][:2]
-            raise GitError(" ".join(line.removeprefix("fatal: ") for line in said)[:400] or f"git ended with {status}")
+            # The server writes some of it.
+            text = "".join(filter(str.isprintable, " ".join(line.removeprefix("fatal: ") for line in said)))
+            raise GitError(text[:400] or f"git ended with {status}")
         return output
 
 
 async def run(
-    command: Sequence[str], environment: Mapping[str, str], folder: Path, limit: float, given: bytes = b""
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    folder: Path,
+    limit: float,
+    given: bytes = b"",
+    nested: bool = False,
 ) -> tuple[int, bytes, bytes]:
-    """Status, output and errors of a child, which ends with all its own. Raises OSError, TimeoutError, GitError."""
+    """Status, output and errors of a child, which ends with all its own. Raises OSError, TimeoutError, GitError.
+
+    `nested`: this process is such a child itself. The new one stays in its group, so that it ends with it.
+    """
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(
-        *command, stdin=pipe, stdout=pipe, stderr=pipe, env=dict(environment), cwd=folder, start_new_session=True
+        *command, stdin=pipe, stdout=pipe, stderr=pipe, env=dict(environment), cwd=folder, start_new_session=not nested
     )
     assert child.stdin is not None
     assert child.stdout is not None
@@ -121,9 +135,12 @@ async def run(
     finally:
         for reader in readers:
             reader.cancel()
-        if child.returncode is None:
-            with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError):
+            if not nested:
                 os.killpg(child.pid, signal.SIGKILL)
+            elif child.returncode is None:
+                child.kill()
+        if not nested:
             await child.wait()
 
 

@@ -63,6 +63,9 @@ def unfollow(tx: Transaction, op: Operation, name: str) -> None:
 
 def _ask(stack: FollowedStack) -> None:
     stack.status.asked += 1
+    if stack.status.failed_commit:
+        # The cause may be an image that was lost with its node.
+        stack.status.ClearField("built")
     stack.status.failed_commit = stack.status.failure = stack.status.error = ""
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os.path
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -37,6 +38,14 @@ def without_files(why: str) -> Iterator[None]:
         yield
     finally:
         _refused.reset(token)
+
+
+def is_to_be_read(path: str, test: Callable[[str], bool] = os.path.exists) -> bool:
+    """For an optional file. One that may not be read counts as present: its author must not learn whether it is."""
+    try:
+        return test(_guards.get()[0](path))
+    except (OSError, ValueError):
+        return True
 
 
 def read_bytes(path: str, asked_at: Spot | None = None) -> bytes:

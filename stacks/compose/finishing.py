@@ -6,12 +6,11 @@ Keys with an equivalent under `deploy:` (scale, mem_limit, cpus, restart, …) a
 
 from __future__ import annotations
 
-import os.path
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flota.specs.errors import did_you_mean
 from flota.stacks.compose.dotenv import read_raw, read_variables
-from flota.stacks.compose.files import read_text
+from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.tree import Items, Map, Place, Spot
 
 # A service's key, and its equivalent under deploy:.
@@ -138,7 +137,7 @@ def _variables_of(
     file: Map, spot: Spot, environment: Mapping[str, str], before: Map, unset: dict[str, Place]
 ) -> dict[str, str | None]:
     path = file["path"]
-    if not file["required"] and not os.path.exists(path):
+    if not file["required"] and not is_to_be_read(path):
         return {}
     text = read_text(path, spot)
     if file.get("format") == "raw":

@@ -15,7 +15,7 @@ from flota.specs.syntax.mounts import absolute
 from flota.stacks.compose.canonical.document import make_canonical
 from flota.stacks.compose.canonical.leaves import keeping_variables
 from flota.stacks.compose.dotenv import read_variables
-from flota.stacks.compose.files import read_text
+from flota.stacks.compose.files import is_to_be_read, read_text
 from flota.stacks.compose.finishing import finish
 from flota.stacks.compose.interpolation import Variables, interpolate
 from flota.stacks.compose.merging import merge
@@ -146,7 +146,7 @@ def with_env_files(
     for path in env_files:
         defaults |= read_variables(read_text(path, asked_at), path, environment, defaults, unset)
     dotenv = os.path.join(folder, ".env")
-    if not env_files and os.path.isfile(dotenv):
+    if not env_files and is_to_be_read(dotenv, os.path.isfile):
         defaults |= read_variables(read_text(dotenv), dotenv, environment, unset=unset)
     return {key: value for key, value in defaults.items() if value is not None} | dict(environment)
 

@@ -29,6 +29,11 @@ class Client:
         """A line of the builder's own."""
         await self.write(b"\n" * self._within_line + line.encode(errors="replace") + b"\n")
 
+    def check_node_network(self, what: str) -> None:
+        """Call this before a build uses the node's own network. Raises ValueError."""
+        if self.options.confined_to:
+            raise ValueError(f"{what} uses the node's network, which needs the role admin")
+
     async def secret(self, name: str) -> bytes | None:
         """None if the client has none of that name. Raises FailedPrecondition, as the following do."""
         if name in self.options.secrets:

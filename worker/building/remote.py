@@ -48,6 +48,7 @@ def shown(address: str) -> str:
 
 async def download(url: str, directory: Path, checksum: str, client: Client) -> str:
     """Fetch a file into the directory; its name there. It has the mode 600, and the server's time."""
+    client.check_node_network(f"fetching {shown(url)} outside RUN")
     # Few builds need it, and it takes several MB.
     import aiohttp
 
@@ -89,6 +90,7 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
 
 async def clone(address: str, directory: Path, checksum: str, client: Client, *, keep_git_dir: bool = False) -> Path:
     """Check out URL[#REF[:DIRECTORY]] into the empty `directory`; the wanted directory in it."""
+    client.check_node_network(f"fetching {shown(address)} outside RUN")
     if shutil.which("git") is None:
         raise ValueError("Git repositories need git on the node: apt-get install git")
     address, _, fragment = address.partition("#")

@@ -122,6 +122,8 @@ async def _read(build: Build, draft: Draft, one: Instruction) -> _Run:
         if await _is_available(build, mount):
             mounts.append(mount)
     network = one.flag("network") if one.flag("network") in ("host", "none") else options.network
+    if network == "host":
+        build.client.check_node_network("--network=host")
     hostname = options.arguments.get("BUILDKIT_SANDBOX_HOSTNAME") or _HOSTNAME
     pairs = list(variables.items())
     return _Run(command, script, pairs, draft.directory, draft.user, NETWORKS[network], hostname, mounts)
@@ -202,6 +204,8 @@ async def _caches(
 ) -> dict[RunMount, Path]:
     """The directories of the cache mounts, in use until the stack is closed."""
     namespace = build.client.options.arguments.get("BUILDKIT_CACHE_MOUNT_NS", "")
+    if stack_name := build.client.options.confined_to:
+        namespace = f"\0{stack_name}\0{namespace}"
     keys = {
         one: cache_mounts.key_of(
             namespace, one.id, one.uid, one.gid, one.mode, one.origin and (origins[one.origin].id, one.source)

@@ -93,6 +93,9 @@ class Build:
 
     def key(self, draft: Draft, *description: object) -> str:
         """The key of a step on top of the draft. The description has texts, numbers, lists and data classes only."""
+        if stack := self.client.options.confined_to:
+            # A layer may be made of secrets and cache mounts, which its key does not cover.
+            description = ("of the stack", stack, *description)
         facts = (_KEY_VERSION, draft.snapshot.id, draft.last_run, description)
         return hashlib.sha256(ascii(facts).encode()).hexdigest()
 

@@ -140,21 +140,24 @@ class PullPolicy:
                 return answer
             if there is not None and there.id and not there.several_platforms:
                 try:
-                    return await self._ask(name, REGISTRY_LIMIT, lambda: resolve(self._registries, name, auth))
+                    return await self._ask(name, REGISTRY_LIMIT, lambda: self._resolve_there(name, auth))
                 except FlotaError as error:
                     return ResolveImageResponse(
                         digest=there.id, media_type=CONFIG, platforms=[there.platform], warning=_doubt(name, error)
                     )
         with as_api_errors():
-            # A HEAD request counts against no rate limit, and a followed tag is asked for again and again.
-            known = self._resolved.pop(name, None)
-            if known is None or known.digest != await current_digest(self._registries, name, auth):
-                known = await resolve(self._registries, name, auth)
-            if not name.digest:
-                self._resolved[name] = known
-            if len(self._resolved) > _MOST_RESOLVED:
-                del self._resolved[next(iter(self._resolved))]
-            return known
+            return await self._resolve_there(name, auth)
+
+    async def _resolve_there(self, name: ImageReference, auth: str) -> ResolveImageResponse:
+        # A HEAD request counts against no rate limit, and a followed tag is asked for again and again.
+        known = self._resolved.pop(name, None)
+        if known is None or known.digest != await current_digest(self._registries, name, auth):
+            known = await resolve(self._registries, name, auth)
+        if not name.digest:
+            self._resolved[name] = known
+        if len(self._resolved) > _MOST_RESOLVED:
+            del self._resolved[next(iter(self._resolved))]
+        return known
 
     def may_take_tag(self, name: ImageReference, image: StoredImage) -> bool:
         """Whether a copy from another node may get this tag: it runs here, and only an earlier copy has the tag."""

@@ -12,10 +12,13 @@ from flota.v1.following_pb2 import ReadCommitRequest
 
 # Seconds after which it ends by itself, should the manager have been killed.
 _LIFE = 3600
+# Bytes of memory, for it and for each git: a repository must not push the manager out of its machine.
+_MEMORY = 2 << 30
 
 
 def main() -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (LARGEST, LARGEST))
+    resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
     signal.alarm(_LIFE)
     request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
     request.folder = os.path.realpath(request.folder)

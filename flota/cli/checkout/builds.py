@@ -29,7 +29,7 @@ async def build_all(stack: Stack, checkout: Checkout, request: ReadCommitRequest
     for one in stack.builds:
         _check(one, checkout, request.is_admin)
         key = _digest(one, checkout.top)
-        image = built[key] = request.built.get(key) or await _build(session, stack.name, one)
+        image = built[key] = request.built.get(key) or await _build(session, stack.name, one, request.is_admin)
         for spec in stack.services:
             if spec.annotations.labels[IMAGE] == one.names[0]:
                 spec.task.container.image = spec.annotations.labels[IMAGE] = image
@@ -38,9 +38,10 @@ async def build_all(stack: Stack, checkout: Checkout, request: ReadCommitRequest
     return built
 
 
-async def _build(session: Session, stack: str, one: Build) -> str:
+async def _build(session: Session, stack: str, one: Build, is_admin: bool) -> str:
     name = f"{_HOST}/{hashlib.sha256(stack.encode()).hexdigest()[:8]}/{_as_name(one.service)}:latest"
     options, text = options_of(replace(one, names=(name,))), one.inline.encode() if one.inline else None
+    options.confined_to = "" if is_admin else stack
     return f"{name}@{await build(session, Path(one.context), _dockerfile(one), options, text=text, quiet=True)}"
 
 
@@ -63,12 +64,12 @@ def _check(one: Build, checkout: Checkout, is_admin: bool) -> None:
     for path in (
         *folders,
         dockerfile,
-        Path(f"{dockerfile}.dockerignore"),
+        Path(one.context, f"{os.path.relpath(dockerfile, one.context)}.dockerignore"),
         *(each / ".dockerignore" for each in folders),
     ):
         try:
             checkout.inside(path)
-        except ValueError as error:
+        except (ValueError, OSError) as error:
             raise ComposeError(f"service {one.service} is built from {path}: {error}") from None
     for folder in folders:
         if within := [each for each in checkout.submodules if each.is_relative_to(folder.resolve())]:

@@ -9,6 +9,9 @@ from flota.stacks.errors import ComposeError
 
 # Bytes of the fetched pack and of the files, their number, and seconds for each step.
 LARGEST, _MOST_FILES, _LIMIT = 1 << 30, 200_000, 300.0
+# As in Linux.
+_MOST_LINKS = 40
+_OUTSIDE = "it leads out of the repository"
 
 
 @dataclass
@@ -42,10 +45,24 @@ class Checkout:
         await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
 
     def inside(self, path: str | Path) -> Path:
-        """The file that a path leads to. Raises ValueError if that is not in the checkout."""
-        found = Path(os.path.realpath(path))
-        if not found.is_relative_to(self.top):
-            raise ValueError("it leads out of the repository")
+        """The file that a path leads to. Raises ValueError if the way leaves the checkout, OSError."""
+        # Not realpath: it gives up at a loop of links or a long name, and returns a path that still has links.
+        if not Path(path).is_relative_to(self.top):
+            raise ValueError(_OUTSIDE)
+        found, left, links = self.top, list(reversed(Path(path).relative_to(self.top).parts)), 0
+        while left:
+            if (name := left.pop()) == "..":
+                if found == self.top:
+                    raise ValueError(_OUTSIDE)
+                found = found.parent
+            elif (found / name).is_symlink():
+                if (target := (found / name).readlink()).is_absolute():
+                    raise ValueError(_OUTSIDE)
+                if (links := links + 1) > _MOST_LINKS:
+                    raise ValueError("it has too many levels of symbolic links")
+                left += reversed(target.parts)
+            else:
+                found /= name
         if any(found.is_relative_to(one) for one in self.submodules):
             raise ValueError("it is in a submodule, and those are not fetched")
         return found

@@ -27,7 +27,8 @@ _PASSING = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grp
 async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
     """The stack with its images built, or why there is none."""
     spec, private = request.spec, Path(request.private_folder)
-    checkout = Checkout(Remote(spec.url, request.git_credentials, spec.known_hosts, private), Path(request.folder))
+    remote = Remote(spec.url, request.git_credentials, spec.known_hosts, private, nested=True)
+    checkout = Checkout(remote, Path(request.folder))
     answer = ReadCommitResponse()
     try:
         _keep_logins(request.registry_logins, private)
@@ -59,14 +60,26 @@ def _keep_logins(config: bytes, home: Path) -> None:
 
 
 def _load(request: ReadCommitRequest, checkout: Checkout) -> Stack:
+    encrypted: set[str] = set()
+
     def opened(path: str, data: bytes) -> bytes:
-        return sops.decrypted(data, path, request.age_identities)
+        plain = sops.decrypted(data, path, request.age_identities)
+        if plain is not data:
+            encrypted.add(os.path.basename(path))
+        return plain
 
     paths = [str(checkout.top / path) for path in request.spec.paths]
     with reading_through(lambda path: str(checkout.inside(path)), opened):
-        sources = [Source(path, read_text(path)) for path in paths]
-        project = load(sources, os.path.dirname(paths[0]), {}, name=request.name, building=True)
-        stack = translate(project, request.name, building=True)
+        try:
+            sources = [Source(path, read_text(path)) for path in paths]
+            project = load(sources, os.path.dirname(paths[0]), {}, name=request.name, building=True)
+            stack = translate(project, request.name, building=True)
+        except ComposeError as error:
+            if os.path.basename(error.file) not in encrypted:
+                raise
+            # Viewers and notifications get the message, which may quote a value.
+            hidden = "the decrypted text is invalid here; `flota stack config` on a decrypted copy says why"
+            raise ComposeError(hidden, error.file, error.line, error.key) from None
     if not stack.services:
         raise ComposeError("it has no services; to remove the stack: flota stack rm", paths[0])
     own = (str(checkout.folder), request.private_folder)

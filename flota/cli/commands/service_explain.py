@@ -26,9 +26,13 @@ async def explain(session: Session, service: str, history: bool, nodes: bool) ->
     from flota.cli.output.explanation import explanation
     from flota.cli.output.tasks import hostnames
     from flota.client import lookup
+    from flota.client.stacks.followed import followed, in_one_line
+    from flota.specs.ownership import STACK
     from flota.v1.control_pb2 import ExplainServiceRequest, ListNodesRequest
 
     found = await lookup.service(session, service)
     answer = await session.control.ExplainService(ExplainServiceRequest(service_id=found.id))
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
-    click.echo(explanation(answer, names, history, nodes), nl=False)
+    stack = found.spec.annotations.labels.get(STACK)
+    from_git = (await followed(session)).get(stack) if stack else None
+    click.echo(explanation(answer, names, history, nodes, in_one_line(from_git) if from_git else ""), nl=False)

@@ -19,9 +19,11 @@ from flota.v1.types_pb2 import Decision, TaskState, UpdateStatus
 _MOST_NODES = 50
 
 
-def explanation(answer: ExplainServiceResponse, names: Mapping[str, str], history: bool, nodes: bool) -> str:
-    """All lines; `names` maps ids of nodes to hostnames."""
-    lines = [*_service(answer.service), *(f"reported: {text}" for text in answer.alerts)]
+def explanation(
+    answer: ExplainServiceResponse, names: Mapping[str, str], history: bool, nodes: bool, git: str = ""
+) -> str:
+    """All lines; `names` maps ids of nodes to hostnames, and `git` says what the service's stack follows."""
+    lines = [*_service(answer.service), *[f"git: {git}"] * bool(git), *(f"reported: {text}" for text in answer.alerts)]
     # Ended tasks that will not be restarted represent their slots.
     resting = {task.id for task in at_rest(answer.service, [each.task for each in answer.tasks]).values()}
     shown = [

@@ -40,6 +40,14 @@ def shown(stack: FollowedStack | None) -> dict[str, str]:
     return {"Commit": short(status.commit), "State": state, "Looked": looked, "Note": trouble}
 
 
+def in_one_line(stack: FollowedStack) -> str:
+    """For `service explain`."""
+    facts = shown(stack)
+    commit = f"commit {facts['Commit']}" if facts["Commit"] else "no commit yet"
+    state = ": ".join(filter(None, [facts["State"], facts["Note"]]))
+    return f"{commit} of branch {stack.spec.branch} of {stack.spec.url}; last look: {facts['Looked'].lower()}; {state}"
+
+
 async def until_looked(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
     """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing."""
     said = ""

@@ -5,10 +5,14 @@ import hashlib
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from flota.stacks.plan import Change, Plan
+from flota.manager.clock import timestamp
+from flota.stacks.plan import Plan
 from flota.stacks.records import CONVERGED
+from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
+from flota.v1.image_references import ImageReference
 from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRun, StoredRevision
 
 EVERY = 60.0
@@ -44,8 +48,8 @@ def pause(spec: FollowSpec, errors: int) -> float:
 
 
 def is_to_deploy(status: FollowStatus, head: str) -> bool:
-    """Whether the branch's commit is to be read."""
-    return head != status.failed_commit and (head != status.commit or status.outdated)
+    """Whether the branch's commit is to be read; also the one that runs, if another has failed since."""
+    return head != status.failed_commit and (head != status.commit or status.outdated or bool(status.failed_commit))
 
 
 def good_revision(past: Iterable[StoredRevision]) -> int:
@@ -61,13 +65,13 @@ def failed(status: FollowStatus, commit: str, why: str) -> FollowStatus:
     return changed
 
 
-def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollback_id: str) -> FollowStatus:
+def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollback_id: str, now: float) -> FollowStatus:
     """After the status' run, which made `revision`. `rollback_id` is empty if somebody else has the stack in hand."""
     own, changed = status.run, copy.deepcopy(status)
     changed.ClearField("run")
     if run is None:
         # A leader failed between the decision and the run: the commit is read again.
-        changed.asked += 1
+        changed.asked, changed.outdated = status.asked + 1, True
     elif own.goes_back:
         changed.drift_checked = ""
         if run.failure:
@@ -77,11 +81,16 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollbac
     elif run.failure:
         changed = failed(status, own.commit, run.failure)
         if own.revision and rollback_id:
-            changed.run.CopyFrom(FollowStatus.Run(id=rollback_id, revision=own.revision, goes_back=True))
+            changed.run.CopyFrom(FollowStatus.Run(id=rollback_id, revision=own.revision, goes_back=True, kept=own.kept))
     else:
         changed = FollowStatus(looked_at=status.looked_at, asked=status.asked, answered=status.answered)
         changed.commit, changed.revision, changed.outdated = own.commit, revision, status.outdated
         changed.built.update(own.built)
+        changed.kept.extend(own.kept)
+    if run is not None and changed.failed_commit:
+        changed.failed_at.CopyFrom(timestamp(now))
+    elif status.HasField("failed_at"):
+        changed.failed_at.CopyFrom(status.failed_at)
     return changed
 
 
@@ -90,18 +99,23 @@ def versions(services: Iterable[Service]) -> str:
     return hashlib.sha256(repr(sorted((one.id, one.spec_version.index) for one in services)).encode()).hexdigest()[:16]
 
 
-def drift_of(plan: Plan, following_images: Iterable[str]) -> list[str]:
-    """What differs from a revision, by the plan that would restore it. A followed image's new digest does not."""
-    lines, follow = [], set(following_images)
+def drift_of(plan: Plan) -> list[str]:
+    """What differs from a revision, by the plan that would restore it."""
+    lines = []
     for step in plan.changes:
-        keys = [one.key for one in step.changes if not (one.key == "image" and step.name in follow and _same_tag(one))]
         if step.action != "change":
             word = {"create": "was removed", "remove": "was added"}.get(step.action, f"differs: {step.note}")
             lines.append(f"{step.kind} {step.name} {word}"[:_LONGEST_TEXT])
-        elif keys:
+        elif keys := [one.key for one in step.changes]:
             lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}"[:_LONGEST_TEXT])
     return lines[:_MOST_DRIFT]
 
 
-def _same_tag(change: Change) -> bool:
-    return (change.old or "").partition("@")[0] == (change.new or "").partition("@")[0]
+def keeps_digest(image: str, stored: ServiceSpec) -> bool:
+    """Whether a service has a digest of the tag that the file names: no commit and no hand has changed the name."""
+    name, _, digest = stored.task.container.image.partition("@")
+    try:
+        is_same = ImageReference.parse(name).tagged() == ImageReference.parse(image).tagged()
+    except ValueError:
+        return False
+    return is_same and bool(digest) and stored.annotations.labels.get(IMAGE) == image

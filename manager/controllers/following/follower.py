@@ -26,7 +26,6 @@ from flota.manager.operations.registries import is_allowed
 from flota.manager.store import StoreError, Transaction
 from flota.rpc.errors import DeadlineExceeded, FlotaError, NotFound, OutOfSequence, ResourceExhausted, Unavailable
 from flota.specs.following import short
-from flota.stacks.translation.names import IMAGE
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest
 from flota.v1.ids import new_id
 from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
@@ -34,6 +33,8 @@ from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
 _log = structlog.get_logger("following")
 # Seconds: without progress until a deploy has failed; between writes of the last look's time; before a retry.
 _STALL, _STORE_LOOKS, _RETRY = 900, 600.0, 2.0
+# So many passing errors in a row are shown, and lead to longer waits.
+_PATIENCE, _LONGEST_RETRY = 3, 300.0
 _PASSING = (Unavailable, OutOfSequence, DeadlineExceeded, ResourceExhausted, StoreError)
 
 
@@ -51,7 +52,7 @@ class Follower:
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
         self._repositories, self._followers, self._id = repositories, followers, id
         self._woken = asyncio.Event()
-        self._due, self._errors = first, 0
+        self._due, self._errors, self._hindered = first, 0, 0
         # When the repository last answered this leader.
         self.looked_at = 0.0
 
@@ -71,7 +72,15 @@ class Follower:
                 continue
             except _PASSING as error:
                 _log.info("a followed stack has to wait", stack=stack.name, reason=str(error))
-                await asyncio.sleep(_RETRY)
+                await self._wait_after(stack, str(error)[:1000])
+
+    async def _wait_after(self, stack: FollowedStack, error: str) -> None:
+        """What does not pass, such as a silent registry of signatures, must not make it fetch every few seconds."""
+        self._hindered += 1
+        if self._hindered >= _PATIENCE:
+            with suppress(_Superseded, *_PASSING):
+                await self._write(stack, lambda status: self._looked(status, stack.status.asked, error))
+        await asyncio.sleep(min(_RETRY * 2.0 ** min(max(self._hindered - _PATIENCE, 0), 10), _LONGEST_RETRY))
 
     async def _step(self, stack: FollowedStack) -> None:
         run = self._store.stack_runs.get(stack.status.run.id)
@@ -105,7 +114,7 @@ class Follower:
             raise
         except (GitError, OSError, FlotaError) as failure:
             error = str(failure)[:1000]
-        self._errors = self._errors + 1 if error else 0
+        self._errors, self._hindered = self._errors + 1 if error else 0, 0
         if error:
             self._due = self._clock.now() + decisions.pause(stack.spec, self._errors)
         await self._write(stack, lambda status: self._looked(status, stack.status.asked, error))
@@ -132,10 +141,11 @@ class Follower:
         await self._resolve(read.stack, op)
         before = decisions.good_revision(history.revisions(self._store, stack.name))
         run = FollowStatus.Run(id=op.new_id(), commit=read.commit, revision=before, built=read.built)
+        run.kept.extend(state_of(self._store, stack.name).services)
         await self._write(stack, lambda status: _with_run(status, run, outdated=False))
-        given = DeployInput(spec=read.stack, prune=spec.prune, resolve_image="changed")
+        given = DeployInput(spec=read.stack, prune=spec.prune)
         try:
-            await self._submit(stack, op, run.id, given, f"commit {short(read.commit)} of {spec.branch}")
+            await self._submit(stack, op, run, given, f"commit {short(read.commit)} of {spec.branch}")
         except _PASSING:
             raise
         except FlotaError as error:
@@ -144,12 +154,13 @@ class Follower:
 
     async def _resolve(self, stack: StackSpec, op: Operation) -> None:
         """Only images whose names have changed. One that is not pushed yet is waited for. Raises GitError."""
-
-        def is_new(name: str, image: str) -> bool:
-            stored = self._store.services.by_name(name)
-            return stored is None or stored.spec.annotations.labels.get(IMAGE) != image
-
-        new = [one for one in stack.services if is_new(one.annotations.name, one.task.container.image)]
+        new = []
+        for spec in stack.services:
+            stored = self._store.services.by_name(spec.annotations.name)
+            if stored is not None and decisions.keeps_digest(spec.task.container.image, stored.spec):
+                spec.task.container.image = stored.spec.task.container.image
+            elif stored is None or stored.spec.task.container.image != spec.task.container.image:
+                new.append(spec)
         await op.pin_images(new)
         for image in (one.task.container.image for one in new):
             if "@" not in image and is_allowed(self._store.trial(), image):
@@ -159,11 +170,13 @@ class Follower:
                 except FlotaError as error:
                     raise GitError(f"the newest commit waits for image {image}: {error}") from None
 
-    async def _submit(self, stack: FollowedStack, op: Operation, run_id: str, given: DeployInput, source: str) -> None:
+    async def _submit(
+        self, stack: FollowedStack, op: Operation, run: FollowStatus.Run, given: DeployInput, source: str
+    ) -> None:
         options = RunOptions(client="git")
         options.stall_timeout.seconds = _STALL
         call = "ApplyStack" if given.HasField("spec") else "RollbackStack"
-        submission = Submission(self._store, op, self._followers, call, stack.name, run_id, options, stack.id)
+        submission = Submission(self._store, op, self._followers, call, stack.name, run.id, options, stack.id, run.kept)
         while True:
             try:
                 return await submission.deploy(given, source)
@@ -176,12 +189,12 @@ class Follower:
         run = stack.status.run
         try:
             with self._operations.begin(caller_of(stack.owner)) as op:
-                await self._submit(stack, op, run.id, DeployInput(revision=run.revision), f"rollback to {run.revision}")
+                await self._submit(stack, op, run, DeployInput(revision=run.revision), f"rollback to {run.revision}")
         except _PASSING:
             raise
         except FlotaError as error:
             refused = StackRun(failure=str(error))
-            await self._write(stack, lambda status: decisions.concluded(status, refused, 0, ""))
+            await self._write(stack, lambda status: decisions.concluded(status, refused, 0, "", self._clock.now()))
 
     async def _conclude(self, stack: FollowedStack) -> None:
         # A run whose acceptance had an unknown result shows now, or never.
@@ -195,7 +208,9 @@ class Follower:
         is_ours = own is not None and own.run_id == stack.status.run.id and not is_held
         rollback_id = new_id(self._operations.rng) if is_ours else ""
         number = revision.number if revision is not None else 0
-        await self._write(stack, lambda status: decisions.concluded(status, run, number, rollback_id))
+        await self._write(
+            stack, lambda status: decisions.concluded(status, run, number, rollback_id, self._clock.now())
+        )
 
     async def _check_drift(self, stack: FollowedStack, op: Operation) -> None:
         """A plan is made only when a service has changed since the last one."""
@@ -206,16 +221,19 @@ class Follower:
         ):
             return
         try:
-            planned = await make_plan(self._store, op, stack.name, DeployInput(revision=status.revision))
+            planned = await make_plan(
+                self._store, op, stack.name, DeployInput(revision=status.revision), kept=status.kept
+            )
         except NotFound:
             drift, can_undo = [f"revision {status.revision}, which the commit made, is no longer kept"], False
         else:
-            follow = (name for name, one in services.items() if one.spec.HasField("follow_image"))
-            drift, can_undo = decisions.drift_of(planned.plan, follow), True
+            drift, can_undo = decisions.drift_of(planned.plan), True
         # Once for each change by hand: an undoing that fails is not repeated.
         undoes = stack.spec.undo_drift and drift and drift != list(status.drift)
         run = (
-            FollowStatus.Run(id=op.new_id(), revision=status.revision, goes_back=True) if undoes and can_undo else None
+            FollowStatus.Run(id=op.new_id(), revision=status.revision, goes_back=True, kept=status.kept)
+            if undoes and can_undo
+            else None
         )
 
         def change(status: FollowStatus) -> FollowStatus:

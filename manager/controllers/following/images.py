@@ -27,6 +27,8 @@ _BY = "follow-image"
 # Seconds between looks unless the spec says otherwise, and at most after errors.
 EVERY, _LONGEST_BACKOFF = 300.0, 3600.0
 _AT_ONCE = 4
+# The media type of an answer with the id of a node's image in place of a digest.
+_IMAGE_ID = "application/vnd.oci.image.config.v1+json"
 # The image's name with its tag, and the login for it.
 _Key = tuple[str, str]
 
@@ -109,6 +111,8 @@ class FollowedImages(WatchLoop):
             return
         try:
             found, error, errors = await self._operations.resolve_image(*key), "", 0
+            if found.media_type == _IMAGE_ID:
+                raise Unavailable("the tag leads to a node's own image, or its registry does not answer")
         except FlotaError as failure:
             found, error, errors = ResolveImageResponse(), str(failure), self._due[key][1] + 1
         self._due[key] = self._clock.now() + max(every, min(every * 2.0 ** min(errors, 10), _LONGEST_BACKOFF)), errors

@@ -22,6 +22,7 @@ from flota.rpc.auth.site_certificates import Summary, warning_time
 from flota.specs import backup_status
 from flota.specs.convergence import reason
 from flota.specs.following import short
+from flota.specs.ownership import STACK
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
 from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
 from flota.specs.task_images import only_copy_warnings
@@ -110,7 +111,9 @@ async def failed_deploys(store: Store, now: float) -> AsyncIterator[Condition]:
     """Until a later update completes. A rollback or pause by hand is no failure."""
     async for service in watched_services(store):
         status, name = service.update_status, service.spec.annotations.name
-        if status.failure and status.state in (*_ROLLED_BACK, UpdateStatus.STATE_PAUSED):
+        if status.failure and _is_of_commit(store, service):
+            yield Condition(service.id, unknown=True)
+        elif status.failure and status.state in (*_ROLLED_BACK, UpdateStatus.STATE_PAUSED):
             what = "was rolled back" if status.state in _ROLLED_BACK else "has failed and is paused"
             if status.state == UpdateStatus.STATE_ROLLBACK_PAUSED:
                 what = "has failed, and its rollback is paused"
@@ -131,6 +134,14 @@ async def failed_deploys(store: Store, now: float) -> AsyncIterator[Condition]:
         if followed.error:
             text = f"stack {stack.name} cannot follow its repository: {followed.error}"
             yield Condition(f"{stack.id} look", text, FOLLOWING_AFTER)
+
+
+def _is_of_commit(store: Store, service: Service) -> bool:
+    """Whether its update belongs to a deploy from git, whose failure is reported once, as the commit's."""
+    stack = store.followed_stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
+    if stack is None:
+        return False
+    return bool(stack.status.run.id) or 0 < seconds(service.update_status.started_at) <= seconds(stack.status.failed_at)
 
 
 async def failed_runs(store: Store, now: float) -> AsyncIterator[Condition]:

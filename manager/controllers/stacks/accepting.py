@@ -6,7 +6,7 @@ as it was planned. Batches without a run have no effect, and the loop removes th
 
 import asyncio
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -45,6 +45,8 @@ class Submission:
     options: RunOptions
     # The FollowedStack that asks, if one does.
     followed_id: str = ""
+    # See `make_plan`.
+    kept: Collection[str] | None = None
 
     async def deploy(
         self, given: DeployInput, source: str, plan_digest: str = "", logins: Mapping[str, str] | None = None
@@ -53,7 +55,7 @@ class Submission:
         run = await self._new_run()
         if run is None:
             return
-        planned = await make_plan(self.store, self.op, self.name, given, logins)
+        planned = await make_plan(self.store, self.op, self.name, given, logins, self.kept)
         if plan_digest and plan_digest != planned.plan.digest:
             raise FailedPrecondition(f"the plan has changed since it was shown; {self._nothing_changed}")
 

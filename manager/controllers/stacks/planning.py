@@ -3,7 +3,7 @@
 import asyncio
 import hmac
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
@@ -79,9 +79,18 @@ def versions_of(state: StackState) -> set[tuple[str, int]]:
 
 
 async def make_plan(
-    store: Store, op: Operation, name: str, given: DeployInput, logins: Mapping[str, str] | None = None
+    store: Store,
+    op: Operation,
+    name: str,
+    given: DeployInput,
+    logins: Mapping[str, str] | None = None,
+    kept: Collection[str] | None = None,
 ) -> Planned:
-    """`logins` are the registry credentials of a rollback, by service. Raises InvalidArgument, NotFound."""
+    """`logins` are the registry credentials of a rollback, by service. Raises InvalidArgument, NotFound.
+
+    `kept` is for a rollback that no user has asked for: it removes none of these services, and a service that follows
+    its image keeps its digest.
+    """
     resolve_image = given.resolve_image or "always"
     if resolve_image not in _RESOLVE_IMAGE:
         raise InvalidArgument.of("resolve_image", resolve_image, f"allowed are {', '.join(_RESOLVE_IMAGE)}")
@@ -96,6 +105,11 @@ async def make_plan(
     # Work that grows with the stack runs in a thread: this one carries Raft's heartbeats.
     await asyncio.to_thread(_check, stack)
     state = state_of(store, name)
+    in_hand = state.services
+    if rollback and kept is not None:
+        left = set(kept) - {spec.annotations.name for spec in stack.services}
+        in_hand = {key: service for key, service in in_hand.items() if key not in left}
+        _keep_followed_digests(stack, state)
     secrets, unreadable = _as_seen_by(op.caller_in(tx), state.secrets)
     for spec in stack.secrets:
         if (secret := spec.annotations.name) in unreadable:
@@ -105,7 +119,9 @@ async def make_plan(
         return stored.spec.annotations.name in unreadable or hmac.compare_digest(stored.spec.data, spec.data)
 
     tasks = {key: store.tasks.by("service", service.id) for key, service in state.services.items()}
-    seen = replace(state, secrets=secrets, all_networks={network.id: network for network in store.networks})
+    seen = replace(
+        state, services=in_hand, secrets=secrets, all_networks={network.id: network for network in store.networks}
+    )
 
     def work() -> Plan:
         seen.tasks = {key: sum(map(is_wanted, filter(is_replica, own))) for key, own in tasks.items()}
@@ -132,6 +148,18 @@ async def _from_revision(
         if service is not None and service.spec.annotations.labels.get(IMAGE) == spec.task.container.image:
             running[spec.annotations.name] = service.spec
     return stack, await op.pin_images(stack.services, fallback=running)
+
+
+def _keep_followed_digests(stack: Stack, state: StackState) -> None:
+    for spec in stack.services:
+        service = state.services.get(spec.annotations.name)
+        if service is None or not spec.HasField("follow_image"):
+            continue
+        running = service.spec.task
+        if running.container.image.partition("@")[0] == spec.task.container.image.partition("@")[0]:
+            spec.task.container.image = running.container.image
+            del spec.task.placement.platforms[:]
+            spec.task.placement.platforms.extend(running.placement.platforms)
 
 
 def _as_seen_by(caller: Caller, secrets: Mapping[str, Secret]) -> tuple[dict[str, Secret], set[str]]:

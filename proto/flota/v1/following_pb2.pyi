@@ -120,6 +120,7 @@ class FollowStatus(_message.Message):
         REVISION_FIELD_NUMBER: _builtins.int
         GOES_BACK_FIELD_NUMBER: _builtins.int
         BUILT_FIELD_NUMBER: _builtins.int
+        KEPT_FIELD_NUMBER: _builtins.int
         id: _builtins.str
         commit: _builtins.str
         revision: _builtins.int
@@ -127,6 +128,10 @@ class FollowStatus(_message.Message):
         goes_back: _builtins.bool
         @_builtins.property
         def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+        @_builtins.property
+        def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """The stack's services before the commit: going back removes none of them."""
+
         def __init__(
             self,
             *,
@@ -135,10 +140,11 @@ class FollowStatus(_message.Message):
             revision: _builtins.int = ...,
             goes_back: _builtins.bool = ...,
             built: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+            kept: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "revision", b"revision"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "goes_back", b"goes_back", "id", b"id", "kept", b"kept", "revision", b"revision"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -175,6 +181,8 @@ class FollowStatus(_message.Message):
     ASKED_FIELD_NUMBER: _builtins.int
     ANSWERED_FIELD_NUMBER: _builtins.int
     OUTDATED_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    FAILED_AT_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """Why the last look led to nothing that should have happened. It is tried again."""
     commit: _builtins.str
@@ -203,6 +211,14 @@ class FollowStatus(_message.Message):
     def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Digest of a build's inputs → its image, for `commit`: another leader builds nothing anew that has not changed."""
 
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`kept` of the run of `commit`: those that the commit has dropped are no drift."""
+
+    @_builtins.property
+    def failed_at(self) -> _timestamp_pb2.Timestamp:
+        """When the run of the last failed commit ended, or its rollback: what failed before is reported as the commit's failure."""
+
     def __init__(
         self,
         *,
@@ -219,10 +235,12 @@ class FollowStatus(_message.Message):
         asked: _builtins.int = ...,
         answered: _builtins.int = ...,
         outdated: _builtins.bool = ...,
+        kept: _abc.Iterable[_builtins.str] | None = ...,
+        failed_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["looked_at", b"looked_at", "run", b"run"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "asked", b"asked", "built", b"built", "commit", b"commit", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_commit", b"failed_commit", "failure", b"failure", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "asked", b"asked", "built", b"built", "commit", b"commit", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -513,7 +531,7 @@ class ReadCommitRequest(_message.Message):
     age_identities: _builtins.bytes
     registry_logins: _builtins.bytes
     is_admin: _builtins.bool
-    """Whether builds may use the node's network."""
+    """Otherwise its builds are confined to the stack."""
     folder: _builtins.str
     """An empty folder on disk, and one in memory; the daemon's socket."""
     private_folder: _builtins.str

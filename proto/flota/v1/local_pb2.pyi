@@ -768,6 +768,7 @@ class BuildImageRequest(_message.Message):
         NO_CACHE_STAGES_FIELD_NUMBER: _builtins.int
         SHM_SIZE_BYTES_FIELD_NUMBER: _builtins.int
         ANSWERS_FIELD_NUMBER: _builtins.int
+        CONFINED_TO_FIELD_NUMBER: _builtins.int
         dockerfile: _builtins.str
         """Path within the context; empty = Dockerfile."""
         target: _builtins.str
@@ -788,6 +789,10 @@ class BuildImageRequest(_message.Message):
         """Of /dev/shm in RUN instructions; 0 = 64 MiB."""
         answers: _builtins.bool
         """The client sends `end` after the contexts, and then answers questions for what these options do not have."""
+        confined_to: _builtins.str
+        """The stack of a user without rights on this node: the build cannot use the node's network, and shares no cache
+        with builds of other stacks.
+        """
         @_builtins.property
         def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """name[:tag] of what is built; none = only its id."""
@@ -850,10 +855,11 @@ class BuildImageRequest(_message.Message):
             no_cache_stages: _abc.Iterable[_builtins.str] | None = ...,
             shm_size_bytes: _builtins.int = ...,
             answers: _builtins.bool = ...,
+            confined_to: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "dockerfile_text", b"dockerfile_text"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "hosts", b"hosts", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text", "answers", b"answers", "arguments", b"arguments", "confined_to", b"confined_to", "contexts", b"contexts", "dockerfile", b"dockerfile", "dockerfile_text", b"dockerfile_text", "hosts", b"hosts", "labels", b"labels", "network", b"network", "no_cache", b"no_cache", "no_cache_stages", b"no_cache_stages", "platform", b"platform", "pull", b"pull", "references", b"references", "registry_auths", b"registry_auths", "secrets", b"secrets", "shm_size_bytes", b"shm_size_bytes", "ssh_agents", b"ssh_agents", "target", b"target", "ulimits", b"ulimits"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__dockerfile_text: _TypeAlias = _typing.Literal["dockerfile_text"]  # noqa: Y015
         _WhichOneofArgType__dockerfile_text: _TypeAlias = _typing.Literal["_dockerfile_text", b"_dockerfile_text"]  # noqa: Y015

@@ -57,8 +57,11 @@ class Shop:
         environment = os.environ | {"FLOTA_CERT_PATH": str(self.folder / "ci")}
         return subprocess.run([*command, *arguments], env=environment, input=input, capture_output=True, text=True)
 
+    def stack(self):
+        return self.swarm.control(self.via).ListFollowedStacks(ListFollowedStacksRequest(), timeout=30).stacks[0]
+
     def status(self):
-        return self.swarm.control(self.via).ListFollowedStacks(ListFollowedStacksRequest(), timeout=30).stacks[0].status
+        return self.stack().status
 
     def until(self, what: str, check: Callable) -> None:
         wait_until(lambda: check(status := self.status()) and not status.run.id, what, 120)
@@ -87,6 +90,7 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         assert (followed.stderr, followed.stdout.splitlines()[-1]) == ("", f"Stack shop runs commit {first}")
         assert shop.flota("stack", "ls", "--format", "{{.Name}} {{.Commit}} {{.State}}") == f"shop {first} synced\n"
         assert (shop.variables(), shop.flota("exec", "shop_built", "cat", "/page")) == (["VERSION=1"], "one\n")
+        assert f"git: commit {first} of branch main of {shop.url}" in shop.flota("service", "explain", "shop_web")
         built = shop.tasks("built")
 
         shop.runs(shop.repository.commit({".env": "VERSION=2\n"}, "--amend"))

@@ -73,6 +73,8 @@ def read(tmp_path: Path, monkeypatch):
         ({"compose.yml": WEB % "build: /etc"}, "leads out of the repository"),
         ({"compose.yml": WEB % "build: .", ".dockerignore": Path("/etc/passwd")}, "leads out of the repository"),
         ({"compose.yml": WEB % "build: {context: ., network: host}"}, "needs the role admin"),
+        ({"compose.yml": WEB % "env_file: [{path: ../none, required: false}]"}, "leads out of the repository"),
+        ({"compose.yml": WEB % "", ".env": Path("../none")}, "leads out of the repository"),
         ({"compose.yml": WEB % "volumes: ['./html:/html']"}, "mounts html, which no node has"),
         ({"compose.yml": WEB % "secrets: [a]" + "secrets: {a: {environment: PATH}}"}, "PATH is not set"),
     ],
@@ -80,6 +82,23 @@ def read(tmp_path: Path, monkeypatch):
 def test_a_commit_that_would_do_harm_is_refused(read, files, why):
     answer = read(files)
     assert (why in answer.error, answer.may_pass, answer.HasField("stack")) == (True, False, False), answer.error
+
+
+@pytest.mark.parametrize("key", ["env_file: first", "build: {context: ., dockerfile: first}", "build: first"])
+def test_a_loop_of_links_hides_no_way_out(read, tmp_path: Path, key):
+    (tmp_path / "canary").write_text("CANARY=sings\n")
+    links = {"first": Path("loop/../second"), "loop": Path("loop"), "second": tmp_path / "canary"}
+    answer = read({"compose.yml": WEB % key, **links})
+    assert ("too many levels" in answer.error, "sings" in str(answer)) == (True, False), answer
+
+
+def test_links_and_includes_within_the_repository_are_followed(read):
+    files = {
+        "compose.yml": "include: [part/web.yml]",
+        "part/web.yml": WEB % "env_file: link",
+        "part/link": Path("../v"),
+    }
+    assert read({**files, "v": "A=1\n"}).stack.services[0].task.container.env == ["A=1"]
 
 
 def test_a_wrong_login_is_not_the_commits_fault(read):
@@ -92,6 +111,12 @@ def encrypted(folder: Path, name: str, content: str, *flags: str) -> str:
     command = [TOOLS["sops"], "encrypt", "--age", str(KEY.to_public()), *flags, name]
     environment = {"SOPS_DISABLE_VERSION_CHECK": "1", "HOME": str(folder)}
     return subprocess.run(command, cwd=folder, env=environment, check=True, capture_output=True, text=True).stdout
+
+
+@pytest.mark.needs("sops")
+def test_an_error_quotes_nothing_that_was_encrypted(read, tmp_path: Path):
+    answer = read({"compose.yml": WEB % "", ".env": encrypted(tmp_path, ".env", "A='a'sesame\n")})
+    assert (answer.error.startswith(".env:1: "), "sesame" in answer.error) == (True, False), answer.error
 
 
 @pytest.mark.needs("sops")

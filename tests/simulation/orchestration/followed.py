@@ -1,0 +1,145 @@
+"""A world with a followed stack: the real loops and Compose loader, with a repository and a registry in memory."""
+
+import asyncio
+import hashlib
+from contextlib import asynccontextmanager
+
+from flota.base.git import GitError
+from flota.manager.controllers.following.images import FollowedImages
+from flota.manager.controllers.following.loop import FollowedStacks
+from flota.manager.controllers.stacks import history, lock
+from flota.manager.controllers.stacks.loop import StackController
+from flota.manager.operations import following
+from flota.specs.following import state_of
+from flota.stacks.compose.loading import Source, load
+from flota.stacks.errors import ComposeError
+from flota.stacks.records import unpack
+from flota.stacks.translation.stack import translate
+from flota.v1.following_pb2 import FollowSpec, ReadCommitResponse
+from flota.v1.local_pb2 import ResolveImageResponse
+from tests.simulation.orchestration.scheduled import Jobs
+from tests.simulation.orchestration.world import Faults
+
+
+def digest(version):
+    return "sha256:" + hashlib.sha256(version.encode()).hexdigest()
+
+
+class Servers:
+    """The git server and the registry."""
+
+    def __init__(self):
+        self.commits, self.branch, self.reads = {}, None, 0
+        # Every tag leads to `image`; an exception is raised.
+        self.image, self.asked = ResolveImageResponse(digest=digest("1")), 0
+
+    def push(self, text):
+        self.branch = f"c{len(self.commits) + 1}"
+        self.commits[self.branch] = text
+        return self.branch
+
+    def push_image(self, version):
+        self.image = ResolveImageResponse(digest=digest(version))
+
+    async def clear(self):
+        pass
+
+    async def head(self, spec, credentials):
+        await asyncio.sleep(0.2)
+        if self.branch is None:
+            raise GitError("it has no branch main")
+        return self.branch, ""
+
+    async def read(self, request):
+        commit, self.reads = self.branch, self.reads + 1
+        await asyncio.sleep(1)
+        try:
+            project = load([Source("compose.yml", self.commits[commit])], "/none", {}, name=request.name)
+            return ReadCommitResponse(commit=commit, stack=translate(project, request.name).to_message())
+        except ComposeError as error:
+            return ReadCommitResponse(commit=commit, error=str(error))
+
+    async def resolve(self, reference, registry_auth):
+        self.asked += 1
+        await asyncio.sleep(0.1)
+        if isinstance(self.image, Exception):
+            raise self.image
+        return self.image
+
+
+class Followed(Jobs):
+    """A task fails if its variables or its image's version are `bad`."""
+
+    def __post_init__(self):
+        super().__post_init__()
+        self.servers = self.operations.registry = Servers()
+
+    def lifetime(self, task_id):
+        container = self.store.tasks.get(task_id).spec.container
+        return 1 if "V=bad" in container.env or container.image.endswith(digest("bad")) else None
+
+    def end_of(self, task_id):
+        return super(Jobs, self).end_of(task_id)
+
+    def start_leader(self):
+        super().start_leader()
+        self._loops += [
+            self._group.create_task(loop.run())
+            for loop in (
+                StackController(self.operations, lambda service: []),
+                FollowedStacks(self.operations, self.servers, lock.Followers(self.store, self.clock)),
+                FollowedImages(self.operations),
+            )
+        ]
+
+    async def change_leader(self):
+        self.stop_leader()
+        await asyncio.sleep(0.5)
+        self.start_leader()
+
+    async def follow(self, text, **fields):
+        self.servers.push(text)
+        await self.do(following.follow, "shop", FollowSpec(url="git://git.test/shop", branch="main", **fields))
+        await asyncio.sleep(200)
+
+    async def push(self, text):
+        commit = self.servers.push(text)
+        await asyncio.sleep(200)
+        return commit
+
+    @property
+    def status(self):
+        return self.store.followed_stacks.by_name("shop").status
+
+    @property
+    def state(self):
+        return state_of(self.status)[0], self.status.commit
+
+    def container(self, name="web"):
+        return self.service(f"shop_{name}").spec.task.container
+
+    def task_ids(self, name):
+        return {task.id for task in self.running() if task.service_annotations.name == f"shop_{name}"}
+
+    def deploys(self):
+        """The sources of the stack's revisions, by number."""
+        return {one.number: unpack(one.content).source for one in history.revisions(self.store, "shop")}
+
+
+@asynccontextmanager
+async def followed(seed=1):
+    loop = asyncio.get_running_loop()
+
+    def at_once(executor, function, *arguments):
+        """Virtual time would run away from a thread."""
+        future = loop.create_future()
+        try:
+            future.set_result(function(*arguments))
+        except Exception as error:  # noqa: BLE001 - the future raises it
+            future.set_exception(error)
+        return future
+
+    loop.run_in_executor = at_once
+    async with Followed(seed, Faults(step=(0.01, 0.05))).alive(2) as world:
+        await asyncio.sleep(60)
+        yield world

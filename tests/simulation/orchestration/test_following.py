@@ -1,0 +1,171 @@
+"""Followed stacks and images on virtual time."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from flota.manager.controllers.notifications.conditions import look
+from flota.manager.operations import following, notifiers
+from flota.rpc.errors import ResourceExhausted, Unavailable
+from flota.v1.local_pb2 import ResolveImageResponse
+from tests.simulation.orchestration.followed import digest, followed
+from tests.simulation.orchestration.scheduled import story
+from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.orchestration.test_notifications import Receiver
+
+DB = 'db: {image: "db:16"}'
+FOLLOWS = "x-flota: {follow_image: true}"
+
+
+def shop(version, more="", db=DB):
+    return f'services: {{web: {{image: "app:1", environment: [V={version}], {more}}}, {db}}}'
+
+
+async def notified(world):
+    receiver = Receiver(world)
+    receiver.lead()
+    world._agent_tasks.append(receiver.loop)
+    await world.do(notifiers.create_notifier, "n1", "", "json://receiver", ["deploy"])
+    return receiver
+
+
+@pytest.mark.parametrize("seed", seeds(1))
+@story
+async def test_each_commit_is_deployed_once_whatever_leaders_come(seed):
+    async with followed(seed) as world:
+        await world.follow(shop(0), every={"seconds": 5})
+        good, version, db, deploys = "c1", 0, world.task_ids("db"), {}
+        for number in range(1, 6):
+            is_bad = number == 2 or world.rng.random() < 0.3
+            commit = world.servers.push(shop("bad" if is_bad else number))
+            for _ in range(8):
+                await asyncio.sleep(world.rng.uniform(0, 8))
+                await world.change_leader()
+            await asyncio.sleep(120)
+            good, version = (good, version) if is_bad else (commit, number)
+            assert (world.state, world.container().env) == (("failed" if is_bad else "synced", good), [f"V={version}"])
+            deploys |= world.deploys()
+        assert {count for source, count in Counter(deploys.values()).items() if source.startswith("commit")} == {1}
+        assert world.task_ids("db") == db
+
+
+@pytest.mark.parametrize("more", ["", "deploy: {update_config: {failure_action: rollback}}"])
+@story
+async def test_a_failed_commit_is_reported_once_and_a_force_push_back_resolves_it(more):
+    async with followed() as world:
+        receiver = await notified(world)
+        await world.follow(shop(1, more))
+        await world.push(shop("bad", more))
+        reads = world.servers.reads
+        await world.change_leader()
+        await asyncio.sleep(1000)
+        (line,) = receiver.take()
+        assert line.startswith("commit c2 of stack shop failed: service shop_web does not converge")
+        assert (world.state, world.container().env, world.servers.reads) == (("failed", "c1"), ["V=1"], reads)
+        world.servers.branch = "c1"
+        await asyncio.sleep(400)
+        assert (world.state, receiver.take()) == (("synced", "c1"), [f"Resolved: {line}"])
+
+
+@story
+async def test_a_branch_that_stays_away_is_reported_and_removes_nothing():
+    async with followed() as world:
+        receiver = await notified(world)
+        await world.follow(shop(1), prune=True)
+        tasks, world.servers.branch = world.running(), None
+        await asyncio.sleep(600)
+        assert not receiver.take()
+        await asyncio.sleep(600)
+        assert receiver.take() == ["stack shop cannot follow its repository: it has no branch main"]
+        world.servers.branch = "c1"
+        await asyncio.sleep(700)
+        assert (len(receiver.take()), world.state, world.running()) == (1, ("synced", "c1"), tasks)
+
+
+@story
+async def test_a_dropped_service_is_no_drift_and_survives_a_rollback():
+    async with followed() as world:
+        await world.follow(shop(1), undo_drift=True)
+        db = world.task_ids("db")
+        await world.push(shop(2, db=""))
+        assert (world.state, world.task_ids("db")) == (("synced", "c2"), db)
+        await world.push(shop("bad", db='extra: {image: "app:1"}'))
+        assert (world.state, world.task_ids("db"), world.service("shop_extra")) == (("failed", "c2"), db, None)
+
+
+@story
+async def test_tags_are_resolved_only_for_new_names_and_a_commit_waits_for_its_image():
+    async with followed() as world:
+        await world.follow(shop(1))
+        asked, world.servers.image = world.servers.asked, Unavailable("no answer")
+        await world.push(shop(2))
+        await world.push(shop("bad"))
+        assert (world.servers.asked, world.container().image) == (asked, f"app:1@{digest('1')}")
+        await world.push(shop(3).replace("app:1", "app:2"))
+        assert "waits for image app:2" in world.status.error
+        world.servers.push_image("2")
+        await asyncio.sleep(700)
+        assert (world.container().image, world.container("db").image) == (
+            f"app:2@{digest('2')}",
+            f"db:16@{digest('1')}",
+        )
+
+
+@story
+async def test_an_image_that_was_changed_by_hand_is_drift_until_the_next_sync():
+    async with followed() as world:
+        await world.follow(shop(1))
+        await world.edit('task { container { image: "other:1" } }', "shop_web")
+        await asyncio.sleep(200)
+        assert world.status.drift == ["service shop_web has another image"]
+        await world.do(following.sync, "shop")
+        await asyncio.sleep(200)
+        assert (world.state, world.container().image) == (("synced", "c1"), f"app:1@{digest('1')}")
+
+
+@story
+async def test_a_followed_digest_survives_the_stacks_rollback_and_a_bad_one_is_tried_once():
+    async with followed() as world:
+        receiver = await notified(world)
+        await world.follow(shop(1, FOLLOWS), undo_drift=True)
+        world.servers.push_image("2")
+        await asyncio.sleep(400)
+        await world.edit("replicated { replicas: 2 }", "shop_db")
+        await asyncio.sleep(400)
+        assert (world.state, world.container().image) == (("synced", "c1"), f"app:1@{digest('2')}")
+        assert len(world.task_ids("db")) == 1
+        world.servers.push_image("bad")
+        await asyncio.sleep(400)
+        (line,) = receiver.take()
+        assert line.startswith("the update of service shop_web was rolled back")
+        tasks = world.task_ids("web")
+        await world.change_leader()
+        await asyncio.sleep(1000)
+        assert (world.container().image, world.task_ids("web")) == (f"app:1@{digest('2')}", tasks)
+
+
+@story
+async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limits():
+    async with followed() as world:
+        for name in "abc":
+            await world.add(f'follow_image {{}} task {{ container {{ image: "app:1@{digest("1")}" }} }}', name)
+        await asyncio.sleep(10)
+        world.servers.asked = 0
+        await asyncio.sleep(3000)
+        assert world.servers.asked == 10
+        world.servers.asked, world.servers.image = 0, ResourceExhausted("too many requests")
+        await asyncio.sleep(3000)
+        assert world.servers.asked == 3
+        texts = [one.text for one in (await look(world.store, world.clock.now(), ["deploy"])).values()]
+        assert sorted(texts) == [f"service {name} cannot follow its image: too many requests" for name in "abc"]
+
+
+@story
+async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
+    async with followed() as world:
+        await world.follow(shop(1, FOLLOWS))
+        tasks, config = world.task_ids("web"), "application/vnd.oci.image.config.v1+json"
+        world.servers.image = ResolveImageResponse(digest=digest("an id"), media_type=config)
+        await asyncio.sleep(400)
+        assert (world.task_ids("web"), bool(world.service("shop_web").followed_image.error)) == (tasks, True)
