@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from tests.storm.following import commits_doubled
 from tests.storm.releases import canaries_misjudged, load_not_followed, releases_bypassed
 from tests.storm.schedules import instants_lost_or_doubled, notices_repeated
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
@@ -167,6 +168,7 @@ ROWS = (
     Row("acknowledged rows lost", rows_lost, lambda record: len(record.acknowledged)),
     Row("jobs run twice", jobs_run_twice, lambda record: len(record.jobs)),
     Row("scheduled runs lost or doubled", instants_lost_or_doubled, lambda record: len(record.scheduled.ran)),
+    Row("commits deployed twice", commits_doubled, lambda record: len(record.pushes.deploys)),
     Row("notifications repeated", notices_repeated),
     Row("release commands doubled or bypassed", releases_bypassed, lambda record: len(record.released.starts)),
     Row("canaries misjudged", canaries_misjudged, lambda record: len(record.released.versions)),

@@ -8,6 +8,7 @@ import time
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from tests.storm.following import Pushes
 from tests.storm.releases import Released
 from tests.storm.schedules import Observed
 
@@ -98,6 +99,7 @@ class Record:
     # Rows that the database acknowledged, with the time; and those that it has in the end.
     acknowledged: dict[str, float] = field(default_factory=dict)
     stored: set[str] = field(default_factory=set)
+    pushes: Pushes = field(default_factory=Pushes)
     scheduled: Observed = field(default_factory=Observed)
     released: Released = field(default_factory=Released)
     # Findings of the last steps, as (time, text).

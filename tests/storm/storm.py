@@ -15,7 +15,7 @@ import grpc
 from flota.v1.control_pb2 import ListServicesRequest, ListTasksRequest
 from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.types_pb2 import NODE_STATE_READY, UpdateStatus
-from tests.storm import releases, schedules, workloads
+from tests.storm import following, releases, schedules, workloads
 from tests.storm.record import Event, Record, Request, now
 from tests.storm.witness import Witness
 from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
@@ -43,7 +43,7 @@ class Storm:
     def run(self, seconds, faults, work):
         with repeated(self.witness.look, 0.1):
             self._begin()
-            with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0):
+            with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0), self._pushing():
                 with (
                     ThreadPoolExecutor(64) as clients,
                     repeated(lambda: self._ask(clients), 1 / _REQUESTS_A_SECOND),
@@ -234,6 +234,9 @@ class Storm:
         with repeated(driver.look, 1.0), repeated(lambda: driver.ask(clients), 1 / releases.REQUESTS_A_SECOND):
             yield
             driver.finish()
+
+    def _pushing(self):
+        return following.pushing(self, repeated, lambda: self.swarm.control(self._manager()))
 
     def _read_schedule(self):
         schedules.look(self, lambda: self._services(limit=2), now())

@@ -1,0 +1,12 @@
+"""The storm's check of its followed stack can fail."""
+
+import pytest
+
+from tests.storm.following import Pushes, commits_doubled
+from tests.storm.record import Record
+
+
+@pytest.mark.parametrize(("last", "count"), [("commit b", 0), ("rollback to 1", 0), ("commit a", 1)])
+def test_commits(last, count):
+    deploys = {1: (0.0, "commit a"), 2: (1.0, "rollback to 1"), 3: (2.0, last)}
+    assert len(list(commits_doubled(Record(pushes=Pushes(deploys))))) == count
