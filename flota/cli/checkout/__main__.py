@@ -20,6 +20,8 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (LARGEST, LARGEST))
     resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY, _MEMORY))
     signal.alarm(_LIFE)
+    # Not the manager's raised priority, which is for Raft.
+    os.setpriority(os.PRIO_PROCESS, 0, 10)
     request = ReadCommitRequest.FromString(sys.stdin.buffer.read())
     request.folder = os.path.realpath(request.folder)
     answer = asyncio.run(read_commit(request))
