@@ -223,6 +223,7 @@ class Manager:
                 group.create_task(self._silent_nodes.run()),
                 group.create_task(self._store_metrics.run()),
                 group.create_task(self._follow_cluster(raft)),
+                group.create_task(self._follow_group(raft)),
                 group.create_task(Autolock(self.store, raft, self._here).run()),
                 group.create_task(LeaderSupervisor(raft, self._loops).run()),
             ]
@@ -378,6 +379,10 @@ class Manager:
     def _name_of(self, node_id: str) -> str:
         node = self.store.nodes.get(node_id)
         return (node.description.hostname if node is not None else "") or node_id
+
+    async def _follow_group(self, raft: RaftNode) -> None:
+        async for _ in raft.groups():
+            self._dispatcher.managers_changed()
 
     def _peers(self) -> list[Peer]:
         return self.raft.peers if self.raft is not None else []

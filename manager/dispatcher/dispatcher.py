@@ -92,6 +92,11 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
             term.end(Unavailable("this manager does not lead any longer: try again"))
             await self._helpers.close()
 
+    def managers_changed(self) -> None:
+        """The group of managers, which is no object of the store, has changed."""
+        if self._term is not None:
+            self._term.look_at_managers()
+
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker was told of the present managers; False while this is unknown."""
         return self._term is not None and self._term.knows_managers(node_id)

@@ -43,9 +43,6 @@ from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 _log = structlog.get_logger("dispatcher")
 # Seconds; only for clusters whose spec does not say.
 DEFAULT_PERIOD = 1.0
-# The group of managers is no object of the store, so it is looked at so often (seconds). A worker that knows only one
-# manager, because the others have just joined, is lost when that one is.
-_LOOK_AT_MANAGERS = 0.1
 # Seconds after which alarms are looked at, at the latest: they may have been set earlier.
 _LOOK = 0.25
 # Rounds of the event loop in which gRPC accepts a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
@@ -132,7 +129,6 @@ class Term:
         async with TaskGroup() as group:
             group.create_task(self._follow(), name="dispatcher: store")
             group.create_task(self._watch_presence(), name="dispatcher: presence")
-            group.create_task(self._watch_managers(), name="dispatcher: managers")
             group.create_task(self._nodes.run(), name="dispatcher: nodes")
             group.create_task(self._statuses.run(), name="dispatcher: status")
 
@@ -143,7 +139,7 @@ class Term:
         node = self._store.nodes.get(caller.node_id)
         if node is None:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
-        self._look_at_managers()
+        self.look_at_managers()
         session, replaced = self._presence.open(node.id, request.session_id, self._time())
         if replaced is not None:
             if replaced.id == session.id and replaced.outbox is not None:
@@ -178,7 +174,7 @@ class Term:
 
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker was told of the managers there are now; False without a session."""
-        self._look_at_managers()
+        self.look_at_managers()
         session = self._presence.current(node_id)
         return session is not None and session.managers == self._managers
 
@@ -347,7 +343,7 @@ class Term:
                 self._note_node(event.object, event)
             elif isinstance(event.object, Cluster):
                 self._set_period()
-                self._look_at_managers()
+                self.look_at_managers()
                 if isinstance(event.old, Cluster) and (
                     event.old.floating_addresses != event.object.floating_addresses
                     or event.old.floating_address_successors != event.object.floating_address_successors
@@ -390,12 +386,8 @@ class Term:
             await asyncio.sleep(0)
         return self._time() - began
 
-    async def _watch_managers(self) -> None:
-        while True:
-            await asyncio.sleep(_LOOK_AT_MANAGERS)
-            self._look_at_managers()
-
-    def _look_at_managers(self) -> None:
+    def look_at_managers(self) -> None:
+        """Tell workers of a change: one that knows a single manager, as the others have just joined, depends on it."""
         managers, root_ca = self._ask_managers(), self._ask_root_ca()
         if managers != self._managers or root_ca != self._root_ca:
             self._managers, self._root_ca = managers, root_ca

@@ -253,7 +253,7 @@ class RaftNode:
 
     @property
     def peers(self) -> list[Peer]:
-        """The group's nodes and their addresses; asked for ten times a second."""
+        """The group's nodes and their addresses."""
         return [Peer(node_id=member.node_id, address=member.address) for member in self.raft.conf.members]
 
     @property
@@ -287,6 +287,10 @@ class RaftNode:
     def leaders(self) -> AsyncIterator[str]:
         """Address of the leader ("" for none): now, and whenever that changes. Ends when the node stops."""
         return self._follow(lambda: self.leader_address)
+
+    def groups(self) -> AsyncIterator[list[Peer]]:
+        """`peers`, now and whenever they change. Ends when the node stops."""
+        return self._follow(lambda: self.peers)
 
     def troubles(self) -> AsyncIterator[str]:
         """`disk_trouble`, now and whenever it changes. Ends when the node stops."""

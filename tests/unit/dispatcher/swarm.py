@@ -301,7 +301,6 @@ class Swarm:
     async def serving(self) -> AsyncIterator["Swarm"]:
         """Serve, and lead."""
         self.address = free_address(self._host)
-        # Before it leads: workers are told of managers the dispatcher looks at once a second only.
         self.managers = [Peer(node_id="m1", address=self.address)]
         self._silent_nodes = SilentNodes(_nobody_else, self.dispatcher.silent)
         server = node_server(

@@ -134,6 +134,7 @@ async def test_what_matters_to_the_worker_is_pushed_and_nothing_else(swarm: Swar
     await agent.until(lambda: len(agent.sessions) == 3)
     assert agent.sessions[2].node.certificate.state == Certificate.STATE_ROTATE
     swarm.managers.append(Peer(node_id="m2", address="10.0.0.2:2377"))
+    swarm.dispatcher.managers_changed()
     await agent.until(lambda: len(agent.sessions) == 4)
     assert [peer.node_id for peer in agent.sessions[3].managers] == ["m1", "m2"]
 
