@@ -34,7 +34,7 @@ from flota.overlay.firewall import rules as firewall
 from flota.overlay.ingress.loader import Publisher, in_use
 from flota.overlay.ingress.proxies import Proxies
 from flota.overlay.kernel import libnftables, namespaces, sockets
-from flota.overlay.kernel.netlink import RouteSocket
+from flota.overlay.kernel.own_addresses import interface_of
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
 from flota.overlay.kernel_repair import KernelRepair
 from flota.overlay.liveness.probes import Probes
@@ -55,7 +55,6 @@ from flota.v1.types_pb2 import NetworkAttachment
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_USUAL_MTU = 1500
 VXLAN_PORT = 4789
 # The VXLAN endpoint of a node that is in no cluster, and so has no peers.
 NO_ENDPOINT = "127.0.0.1"
@@ -120,6 +119,7 @@ class Network:
         # Outside of a cluster the node gets no rules before there is a container.
         linger = self._linger if self._node_id else 0.0
         self._segments = Segments(self._run_directory, self._underlay, tunnels, linger)
+        self._segments.networks = self._model.networks
         self._threads = NamespaceThreads(self._underlay.home)
         self._balancer = Balancer(self._run_directory, self._threads, SystemRandom())
         self._publisher = Publisher(self._run_directory, self._threads, SystemRandom())
@@ -237,6 +237,11 @@ class Network:
             changes.append(AssignmentChange(action=AssignmentChange.ACTION_REMOVE, network=gone))
         self._model.local = self._segments.local = set(wanted)
         self.apply(changes, complete=False)
+
+    @property
+    def listen_address(self) -> str:
+        """Where this node's servers for other nodes listen: its endpoint's address, or any behind a 1:1 NAT."""
+        return self._underlay.source
 
     def attached(self) -> list[Task]:
         """What is remembered of tasks that have a namespace: their networks and addresses."""
@@ -409,11 +414,10 @@ class Network:
         self._reconciler.touch(self._wanted.in_use())
 
     async def enroll(self, node_id: str, local_address: str, vxlan_port: int) -> None:
-        """The node joins a cluster. What is attached, to networks of this node alone, stays as it is.
-
-        Raises OverlayError.
-        """
+        """The node joins a cluster, or has another address. Attached tasks stay attached. Raises OverlayError."""
         await self._set_membership(node_id, local_address, vxlan_port, self._linger)
+        self._reconciler.touch(self._wanted.in_use())
+        await cancel(self._preparing)
         if self._linger:
             # Only the first task would wait for that.
             self._preparing = asyncio.create_task(lasting(self._make_ready, "the node's nftables rules"))
@@ -440,8 +444,8 @@ class Network:
         self._local_address, self._vxlan_port = local_address, vxlan_port
 
         def move() -> None:
-            mtu = self._find_mtu()
-            self._underlay.address, self._underlay.port, self._underlay.mtu = local_address, vxlan_port, mtu
+            self._underlay.mtu, self._underlay.is_translated = interface_of(local_address)
+            self._underlay.address, self._underlay.port = local_address, vxlan_port
             self._segments.linger = linger
             self._segments.move()
 
@@ -516,13 +520,5 @@ class Network:
 
     def _find_underlay(self) -> Underlay:
         """On the kernel thread."""
-        mtu = self._find_mtu()
-        return Underlay(open_home(), self._local_address, self._vxlan_port, mtu, namespaces.has_ipv6())
-
-    def _find_mtu(self) -> int:
-        """On the kernel thread."""
-        with RouteSocket() as routes:
-            mtu = routes.mtu_of_address(self._local_address)
-        if mtu is None:
-            log.warning("no interface has %s: VXLAN assumes an MTU of %d", self._local_address, _USUAL_MTU)
-        return mtu or _USUAL_MTU
+        mtu, is_translated = interface_of(self._local_address)
+        return Underlay(open_home(), self._local_address, self._vxlan_port, mtu, namespaces.has_ipv6(), is_translated)

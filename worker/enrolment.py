@@ -121,7 +121,7 @@ class Enrolment:
         self.description.refresh()
         self._network.encryption.keys_changed = self._runtime.volumes.changed = self.description.refresh_soon
         shared = self._images.shared
-        host = self._config.data_path_address
+        host = self._network.listen_address
         port = await serving.serve(shared, self.identity, host, self.session.image_access, stack)
         self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
         self._images.nodes = OtherNodes(self.identity, self.session.image_holders, self.session.claim_layer)

@@ -58,6 +58,15 @@ def link_up(index: int, name: str) -> Message:
     return netlink.message(netlink.RTM_NEWLINK, 0, f"{name} up", index=index, flags=UP, change=UP, attributes=[])
 
 
+def link_change(index: int, what: str, attributes: list[Any]) -> Message:
+    """Other settings for a link that exists."""
+    return netlink.message(netlink.RTM_NEWLINK, 0, what, index=index, attributes=attributes)
+
+
+def link_mtu(index: int, mtu: int) -> Message:
+    return link_change(index, f"MTU {mtu}", [("IFLA_MTU", mtu)])
+
+
 def link_name(index: int, name: str) -> Message:
     """Another name for a link that is down."""
     return netlink.message(netlink.RTM_NEWLINK, 0, f"the name {name}", index=index, attributes=[("IFLA_IFNAME", name)])
@@ -88,6 +97,18 @@ def address_on(index: int, address: str, name: str) -> Message:
         prefixlen=parsed.network.prefixlen,
         flags=nodad if parsed.version == 6 else 0,
         attributes=[("IFA_ADDRESS", plain), ("IFA_LOCAL", plain)],
+    )
+
+
+def address_removal(index: int, address: str) -> Message:
+    """Take an address with a full-length prefix from an interface."""
+    return netlink.remove(
+        netlink.RTM_DELADDR,
+        f"removal of address {address}",
+        family=family(address),
+        index=index,
+        prefixlen=128 if ":" in address else 32,
+        attributes=[("IFA_LOCAL", address)],
     )
 
 

@@ -134,11 +134,17 @@ def drop_neighbour(
 
 @dataclass(frozen=True)
 class Interface:
-    """One of a namespace; `flags` are IFF_…, `group` a number that programs may give devices."""
+    """One of a namespace; `flags` are IFF_…, `group` a number that programs may give devices.
+
+    `peer` is the index of a veth's other end, in that end's namespace.
+    """
 
     index: int
     flags: int
     group: int = 0
+    mac: str = ""
+    mtu: int = 0
+    peer: int = 0
 
 
 class RouteSocket:
@@ -201,7 +207,12 @@ class RouteSocket:
         """Interfaces of the namespace by their names."""
         return {
             link.attributes["IFLA_IFNAME"]: Interface(
-                link.fields["index"], link.fields["flags"], link.attributes.get("IFLA_GROUP", 0)
+                link.fields["index"],
+                link.fields["flags"],
+                link.attributes.get("IFLA_GROUP", 0),
+                link.attributes.get("IFLA_ADDRESS", ""),
+                link.attributes.get("IFLA_MTU", 0),
+                link.attributes.get("IFLA_LINK", 0),
             )
             for link in self._dump(RTM_GETLINK)
         }
@@ -249,11 +260,8 @@ class RouteSocket:
 
     def mtu_of_address(self, address: str) -> int | None:
         """MTU (bytes) of the interface that has `address`, or None if none has."""
-        links = [(link.fields["index"], int(link.attributes["IFLA_MTU"])) for link in self._dump(RTM_GETLINK)]
-        for index, mtu in links:
-            if address in self.addresses(index):
-                return mtu
-        return None
+        index = self.holders().get(address)
+        return next((link.mtu for link in self.interfaces().values() if link.index == index), None)
 
     def marks(self) -> set[int]:
         """Marks that routing rules look for."""

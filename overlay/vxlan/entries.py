@@ -41,12 +41,13 @@ class Entries:
     def find(self) -> None:
         """Take over the kernel's entries."""
         self._programmed = self._read()
+        self._done = None
 
     def repair(self) -> None:
         """Restore what other programs removed. Raises KernelRefused."""
         if self._wanted is None:
             return
-        self._programmed = self._read()
+        self.find()
         self.program(self._wanted)
         self._routes.send(message for vtep in self._wanted.entries for message in self._way_back(vtep))
 

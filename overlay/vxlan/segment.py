@@ -17,11 +17,10 @@ Blocking: everything here runs on the overlay's kernel thread. What the entries 
 """
 
 import errno
-import ipaddress
 import logging
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -44,6 +43,7 @@ from flota.overlay.kernel.links import (
     address_on,
     default_route,
     kind,
+    link_change,
     link_down,
     link_removal,
     link_up,
@@ -55,7 +55,8 @@ from flota.overlay.kernel.netlink import Interface, RouteSocket
 from flota.overlay.kernel.rtnetlink import Attribute
 from flota.overlay.vxlan.entries import Entries
 from flota.overlay.vxlan.forwarding import Forwarding
-from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, versions
+from flota.overlay.vxlan.refitting import set_mtu
+from flota.overlay.vxlan.underlay import SMALLEST_MTU_IPV6, Underlay, gateways, network_mtu, versions
 from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
 
@@ -77,6 +78,8 @@ class Segment:
         self._underlay = underlay
         self._routes = routes
         self._entries = Entries(path, underlay.home, routes)
+        # The MAC, source address and MTU that its devices have; None if an earlier process made them.
+        self._fitted: tuple[str, str, int] | None = None
 
     @classmethod
     def create(
@@ -94,6 +97,7 @@ class Segment:
             routes = RouteSocket()
             try:
                 segment = cls(network.id, path, underlay, routes)
+                segment._fitted = segment._fit(network)
                 segment._fill(network)
             except BaseException:
                 routes.close()
@@ -194,6 +198,42 @@ class Segment:
     def program(self, wanted: Forwarding) -> None:
         """Make the kernel's entries match `wanted`. After a refused one the rest are still applied."""
         self._entries.program(wanted)
+
+    def refit(self, network: Network, task_ids: Iterable[str], tunnels: Path | None) -> None:
+        """Follow the node's address and the MTU between nodes, with these tasks attached. Raises KernelRefused."""
+        fit = mac, _, mtu = self._fit(network)
+        if fit == self._fitted or is_local(network.spec):
+            return
+        bridge = self._routes.interfaces()["br0"]
+        if tunnels is None:
+            try:
+                source = [kind("vxlan", [self._source()])]
+                self._routes.send([link_change(self._entries.vxlan, "source address of VXLAN", source)])
+            except KernelRefused:
+                # The kernel does not change a device's IP version.
+                self._routes.send([link_removal("vxlan0")])
+                self._join_underlay(network, tunnels)
+        if bridge.mac != mac:
+            with namespaces.entered(self._path, self._underlay.home):
+                # Tasks learn their gateway's new MAC from a gratuitous ARP.
+                namespaces.set_sysctl("ipv4.conf.br0.arp_notify", "1")
+                namespaces.set_sysctl("ipv6.conf.br0.ndisc_notify", "1")
+            self._routes.send([link_change(bridge.index, f"MAC {mac} of the bridge", [("IFLA_ADDRESS", mac)])])
+        if 6 in self._entries.versions:
+            # Below this the kernel takes the tasks' IPv6 addresses away.
+            mtu = max(mtu, SMALLEST_MTU_IPV6)
+        if bridge.mtu != mtu:
+            set_mtu(self._routes, mtu, task_ids, self._path.parent.parent, self._underlay.home)
+        # A new MAC empties the neighbour table.
+        self._entries.find()
+        self._fitted = fit
+
+    def _fit(self, network: Network) -> tuple[str, str, int]:
+        return node_mac(self._underlay.address), self._underlay.source, network_mtu(network, self._underlay)
+
+    def _source(self) -> tuple[str, str]:
+        source = self._underlay.source
+        return "IFLA_VXLAN_LOCAL" if version_of(source) == 4 else "IFLA_VXLAN_LOCAL6", source
 
     @property
     def endpoints(self) -> set[str]:
@@ -304,14 +344,13 @@ class Segment:
 
     def _join_underlay(self, network: Network, tunnels: Path | None) -> None:
         """The VXLAN device, as a port of the bridge. Its socket stays in the node's namespace, or in the tunnels'."""
-        local = ipaddress.ip_address(self._underlay.address)
         data: list[tuple[str, int | str]] = [
             ("IFLA_VXLAN_ID", network.vni),
             ("IFLA_VXLAN_PORT", self._underlay.port),
             ("IFLA_VXLAN_LEARNING", 0),
         ]
         if tunnels is None:
-            data.append(("IFLA_VXLAN_LOCAL" if local.version == 4 else "IFLA_VXLAN_LOCAL6", str(local)))
+            data.append(self._source())
         else:
             # The route says which of the node's two addresses packets get; WireGuard vouches for what is in them.
             unchecked = ("IFLA_VXLAN_UDP_ZERO_CSUM6_TX", "IFLA_VXLAN_UDP_ZERO_CSUM6_RX")

@@ -69,6 +69,8 @@ class Segments:
         self._segments: dict[str, Segment] = {}
         # Networks of this node alone.
         self.local: Set[str] = frozenset()
+        # All that the node knows of, by id.
+        self.networks: Mapping[str, Network] = {}
         self._attached: dict[str, set[str]] = {}
         self._held: set[str] = set()
         self._node = NodeNamespace(run_directory, underlay)
@@ -171,6 +173,8 @@ class Segments:
         """Make a network's entries be `forwarding`; nothing if the network is not here."""
         segment = self._segments.get(network_id)
         if segment is not None:
+            if (network := self.networks.get(network_id)) is not None:
+                self._refit(network)
             self._admit(network_id, forwarding)
             segment.program(forwarding)
 
@@ -314,10 +318,17 @@ class Segments:
             self._node_made = self._next()
 
     def move(self) -> None:
-        """The node has another VXLAN endpoint, of which its rules know. Before there are networks between nodes."""
-        self._tunnels.move(self._underlay.address, self._underlay.mtu)
+        """The node has another VXLAN endpoint, of which its rules know. Networks follow when they are programmed."""
         if self._node.is_ready:
             self._node.make()
+
+    def _refit(self, network: Network) -> None:
+        tunnels = None
+        if network.id in self._encrypted:
+            self._tunnels.move(self._underlay.address, self._underlay.mtu)
+            tunnels = self._tunnels.namespace
+        tasks = (task_id for task_id, networks in self._attached.items() if network.id in networks)
+        self._segments[network.id].refit(network, tasks, tunnels)
 
     def tidy(self, *, at_once: bool = False) -> None:
         """Remove the networks that have had no task for long enough; `at_once`: all without tasks."""
@@ -334,6 +345,7 @@ class Segments:
         if known is not None:
             if self._unused.pop(network.id, None) is not None:
                 # It received no updates meanwhile.
+                self._refit(network)
                 known.program(forwarding)
             return
         # A network that was deleted may still linger, and its identifier be another one's now.
@@ -345,6 +357,7 @@ class Segments:
         number = self._free_uplink(network)
         through = None
         if is_encrypted(network.spec):
+            self._tunnels.move(self._underlay.address, self._underlay.mtu)
             self._tunnels.require()
             self._encrypted.add(network.id)
             self._tunnels.remember(self._encrypted)

@@ -11,7 +11,7 @@ from flota.v1.objects_pb2 import Network
 _SMALLEST_MTU = 576
 _LOCAL_MTU = 1500
 # RFC 8200, section 5: a smaller link has no IPv6, says the kernel too.
-_SMALLEST_MTU_IPV6 = 1280
+SMALLEST_MTU_IPV6 = 1280
 
 
 @dataclass
@@ -19,7 +19,7 @@ class Underlay:
     """The node's namespace, its VXLAN endpoint's address and port, the MTU between nodes (bytes), and whether the
     kernel speaks IPv6.
 
-    One object for all parts of a Network: the endpoint changes when the node joins a cluster.
+    One object for all parts of a Network: the endpoint changes when the node joins a cluster, or gets another address.
     """
 
     home: int
@@ -27,6 +27,15 @@ class Underlay:
     port: int
     mtu: int
     has_ipv6: bool = True
+    # No interface has `address`: a 1:1 NAT translates it.
+    is_translated: bool = False
+
+    @property
+    def source(self) -> str:
+        """The address to bind sockets and VXLAN devices to: any, if the node does not have its own."""
+        if not self.is_translated:
+            return self.address
+        return "0.0.0.0" if version_of(self.address) == 4 else "::"
 
 
 def network_mtu(network: Network, underlay: Underlay) -> int:
@@ -51,7 +60,7 @@ def versions(network: Network, underlay: Underlay) -> tuple[int, ...]:
 
     Packets of IPv6 may be too large for what is left of the underlay's MTU (1280 in many a VPN): IPv4 has to do then.
     """
-    fits = network_mtu(network, underlay) >= _SMALLEST_MTU_IPV6
+    fits = network_mtu(network, underlay) >= SMALLEST_MTU_IPV6
     return (4, 6) if network.spec.ipv6_enabled and underlay.has_ipv6 and fits else (4,)
 
 

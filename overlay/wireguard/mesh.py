@@ -27,7 +27,16 @@ from pathlib import Path
 from flota.overlay.addresses import version_of
 from flota.overlay.errors import EncryptionUnavailable, KernelRefused
 from flota.overlay.kernel import namespaces, netlink
-from flota.overlay.kernel.links import address_on, kind, link_removal, link_up, new_link, prefix_route
+from flota.overlay.kernel.links import (
+    address_on,
+    address_removal,
+    kind,
+    link_mtu,
+    link_removal,
+    link_up,
+    new_link,
+    prefix_route,
+)
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.wireguard.keys import (
     PREFIX,
@@ -57,7 +66,9 @@ class Tunnels:
     def __init__(self, run_directory: Path, home: int, address: str, mtu: int) -> None:
         self._directory = run_directory / "tunnels"
         self._home = home
-        self.move(address, mtu)
+        self._address, self._mtu = address, tunnel_mtu(mtu, version_of(address))
+        # Whether the devices have that address and MTU: those of an earlier worker may not.
+        self._is_fitted = False
         digest = hashlib.sha256(os.fsencode(run_directory.resolve())).hexdigest()[:10]
         # Names of devices are one per machine: wireguard-go's sockets are called after them.
         self._names = tuple(f"fw{number}{digest}" for number in (0, 1))
@@ -68,9 +79,23 @@ class Tunnels:
         self.keys = self._load()
 
     def move(self, address: str, mtu: int) -> None:
-        """The node has another endpoint. Before there are tunnels."""
-        self._address = address
-        self._mtu = tunnel_mtu(mtu, version_of(address))
+        """Follow the node's endpoint and the MTU between nodes. Raises KernelRefused."""
+        wanted = address, tunnel_mtu(mtu, version_of(address))
+        if self._is_fitted and wanted == (self._address, self._mtu):
+            return
+        self._address, self._mtu = wanted
+        self._is_fitted = False
+        if self.is_up:
+            self.repair()
+            with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
+                for key in self.keys.keys:
+                    name, own = self._name(key), tunnel_address(address, key.generation)
+                    index = routes.link(name) or 0
+                    old = [one for one in routes.addresses(index) if one != own and not one.startswith("fe80:")]
+                    routes.send([address_on(index, f"{own}/128", name), link_mtu(index, self._mtu)])
+                    routes.send(address_removal(index, one) for one in old)
+            self._route()
+        self._is_fitted = True
 
     @property
     def namespace(self) -> Path:

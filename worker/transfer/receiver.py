@@ -60,7 +60,10 @@ def _listen(host: str) -> socket.socket:
             try:
                 return socket.create_server((host, port), family=family)
             except OSError as error:
-                if error.errno != errno.EADDRINUSE:
+                if error.errno == errno.EADDRNOTAVAIL and host:
+                    # Behind a 1:1 NAT no interface has the address.
+                    host = ""
+                elif error.errno != errno.EADDRINUSE:
                     raise
         time.sleep(0.2)
     raise TransferError(f"TCP ports {PORTS[0]} to {PORTS[-1]} are in use")

@@ -78,6 +78,10 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
         case "rotate":
             network.encryption.rotation.advance()
             return {}
+        case "enroll":
+            await network.enroll(request["node_id"], request["address"], request["port"])
+            await network.settled()
+            return {}
         case "leave":
             await network.leave()
             return {}

@@ -1,0 +1,27 @@
+"""Finds which address and interface this machine uses toward another. Sends no packet."""
+
+import socket
+
+from flota.overlay.kernel.links import family
+from flota.overlay.kernel.netlink import RouteSocket
+
+# What the Internet carries, whatever a cloud's own network does.
+USUAL_MTU = 1500
+
+
+def source_toward(address: str) -> str:
+    """The source address that the routing table gives packets to `address`; empty if there is no route."""
+    try:
+        with socket.socket(family(address), socket.SOCK_DGRAM) as trial:
+            trial.connect((address, 9))
+            return str(trial.getsockname()[0])
+    except OSError:
+        return ""
+
+
+def interface_of(address: str) -> tuple[int, bool]:
+    """The MTU for packets that this node sends as `address`, and whether no interface has it (1:1 NAT). Blocking."""
+    with RouteSocket() as routes:
+        if (mtu := routes.mtu_of_address(address)) is not None:
+            return mtu, False
+        return min(routes.mtu_of_address(source_toward(address)) or USUAL_MTU, USUAL_MTU), True
