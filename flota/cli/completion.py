@@ -105,13 +105,15 @@ def _asked(ctx: click.Context, ask: Callable[[Session], Awaitable[Iterable[str]]
     import os
 
     from flota.cli.session import Session
-    from flota.client.session import DEFAULT_HOST, socket_path
+    from flota.client.targets import target_of
 
     async def names() -> Iterable[str]:
-        host = ctx.find_root().params.get("host") or os.environ.get("FLOTA_HOST") or DEFAULT_HOST
-        session = Session(f"unix://{socket_path(host)}")
+        given = ctx.find_root().params
+        session = Session(target_of(given.get("host") or "", given.get("context") or ""))
         try:
-            return await asyncio.wait_for(ask(session), patience)
+            async with asyncio.timeout(patience):
+                await session.open(may_ask=False)
+                return await ask(session)
         finally:
             await session.close()
 

@@ -81,11 +81,13 @@ class Group(click.Group):
         self,
         *args: Any,
         lazy: Mapping[str, Lazy] | None = None,
+        hidden_lazy: Mapping[str, Lazy] | None = None,
         aliases: Mapping[str, str] | None = None,
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self.lazy = dict(lazy or {})
+        self._hidden_lazy = dict(hidden_lazy or {})
         self.aliases = ALIASES | dict(aliases or {})
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -96,7 +98,7 @@ class Group(click.Group):
         """Import the command `cmd_name`; None when there is no such command."""
         if cmd_name not in self.lazy and cmd_name not in self.commands:
             cmd_name = self.aliases.get(cmd_name, cmd_name)
-        entry = self.lazy.get(cmd_name)
+        entry = self.lazy.get(cmd_name) or self._hidden_lazy.get(cmd_name)
         if entry is None:
             return super().get_command(ctx, cmd_name)
         command = getattr(import_module(entry.module), entry.attribute)

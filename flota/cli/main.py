@@ -14,7 +14,7 @@ import click
 from flota.cli.failures import report
 from flota.cli.groups import Group, Lazy
 from flota.cli.screen import guarded
-from flota.client.session import DEFAULT_HOST
+from flota.client.addresses import DEFAULT_HOST
 
 # Set by the shells' completion scripts (flota completion).
 COMPLETE_VARIABLE = "_FLOTA_COMPLETE"
@@ -24,7 +24,9 @@ COMPLETE_VARIABLE = "_FLOTA_COMPLETE"
 class Settings:
     """Settings common to all commands."""
 
-    host: str = DEFAULT_HOST
+    # -H and --context as given: client.targets says where a command goes.
+    host: str = ""
+    context: str = ""
     # "stale", or empty for linearizable reads.
     consistency: str = ""
 
@@ -76,6 +78,7 @@ COMMANDS = dict(
 @click.group(
     cls=Group,
     lazy=COMMANDS,
+    hidden_lazy={"dial-stdio": Lazy("flota.cli.commands.dial_stdio", "dial_stdio", "")},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     no_args_is_help=False,
     invoke_without_command=True,
@@ -86,6 +89,7 @@ COMMANDS = dict(
     metavar="ADDRESS",
     help=f"The daemon to talk to (FLOTA_HOST; default {DEFAULT_HOST}).",
 )
+@click.option("-c", "--context", metavar="NAME", help="The context to use (FLOTA_CONTEXT; flota context use).")
 @click.option(
     "--consistency",
     type=click.Choice(["linearizable", "stale"]),
@@ -93,9 +97,9 @@ COMMANDS = dict(
 )
 @click.option("-v", "--version", is_flag=True, help="Print this command's version.")
 @click.pass_context
-def root(ctx: click.Context, host: str | None, consistency: str | None, version: bool) -> None:
+def root(ctx: click.Context, host: str | None, context: str | None, consistency: str | None, version: bool) -> None:
     """Run containers on a cluster of machines, with Docker Swarm's commands."""
-    ctx.obj = Settings(host or os.environ.get("FLOTA_HOST") or DEFAULT_HOST, "stale" if consistency == "stale" else "")
+    ctx.obj = Settings(host or "", context or "", "stale" if consistency == "stale" else "")
     if version:
         from importlib.metadata import version as version_of
 

@@ -8,7 +8,8 @@ from typing import Concatenate, ParamSpec
 
 import click
 
-from flota.client.session import Session, address_of, connect
+from flota.client.session import Session, connect
+from flota.client.targets import target_of
 
 __all__ = ["Session", "talks", "warn"]
 
@@ -34,10 +35,10 @@ def talks(
         import asyncio
 
         settings = click.get_current_context().find_root().obj
-        host = address_of(settings.host)
+        target = target_of(settings.host, settings.context)
 
         async def run() -> None:
-            async with connect(host, settings.consistency, warn, _warn_stale) as session:
+            async with connect(target, settings.consistency, warn, _warn_stale) as session:
                 await function(session, *args, **kwargs)
 
         asyncio.run(run())

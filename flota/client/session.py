@@ -9,14 +9,17 @@ import functools
 import os
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING
 
-from flota.client.errors import ClientError, Conflict, Forbidden, InvalidInput, Missing, Refused, Unavailable
+from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
+from flota.client.errors import ClientError, Conflict, Forbidden, Missing, Refused, Unavailable
+from flota.client.targets import Target, target_of
 
 if TYPE_CHECKING:
     import grpc.aio
 
+    from flota.client.credentials import Credentials
+    from flota.client.ssh import Tunnel
     from flota.v1.audit_pb2_grpc import AuditAsyncStub
     from flota.v1.backups_pb2_grpc import BackupsAsyncStub
     from flota.v1.checks_pb2_grpc import NetworkChecksAsyncStub
@@ -32,9 +35,8 @@ if TYPE_CHECKING:
     from flota.v1.volume_transfers_pb2_grpc import VolumeMovesAsyncStub
     from flota.v1.volumes_pb2_grpc import NodeVolumesAsyncStub
 
-# The same as flota.rpc.channels.DEFAULT_HOST; importing that would import gRPC.
-DEFAULT_HOST = "unix:///run/flota/flota.sock"
-_REMOTE, _PORT = "tcp://", 2377
+__all__ = ["DEFAULT_HOST", "Session", "address_of", "connect", "failure_of", "socket_path", "unreachable"]
+
 # By the name of a gRPC status; any other status is a plain ClientError.
 _ERRORS: dict[str, type[ClientError]] = {
     "UNAVAILABLE": Unavailable,
@@ -60,7 +62,7 @@ class Session:
 
     def __init__(
         self,
-        host: str,
+        host: str | Target,
         consistency: str = "",
         warn: Callable[[str], None] = _ignore,
         on_stale: Callable[[str], None] = _ignore,
@@ -69,7 +71,9 @@ class Session:
 
         `warn` gets warnings for the user. `on_stale` gets the reason when an answer is stale without that being asked.
         """
-        self.host = host
+        self.target = Target(host) if isinstance(host, str) else host
+        self.host = self.target.address
+        self.tunnel: Tunnel | None = None
         self.warn = warn
         self._on_stale = on_stale
         self._consistency = consistency
@@ -80,27 +84,44 @@ class Session:
         """The channel to the daemon."""
         if self._channel is None:
             from flota.client.staleness import Consistency, StaleWarning
-            from flota.rpc.channels import local_channel, user_channel
+            from flota.rpc.channels import local_channel, managers_channel
             from flota.rpc.idempotency import IdempotentCreates
 
             ages = Consistency(self._consistency) if self._consistency else StaleWarning(self._on_stale)
             if self.remote:
-                place, address = certificates(), self.host.removeprefix(_REMOTE)
-                try:
-                    self._channel = user_channel(place, address, [ages, IdempotentCreates()])
-                except OSError as error:
-                    raise ClientError(
-                        f"no certificate for {self.host}: {error.filename}: {error.strerror} (FLOTA_CERT_PATH; an "
-                        "admin makes one: flota user create)"
-                    ) from None
+                root, certificate, key = self.credentials
+                addresses = machines_of(self.host)
+                self._channel = managers_channel(root, certificate, key, addresses, [ages, IdempotentCreates()])
             else:
-                self._channel = local_channel(self.host, [ages, IdempotentCreates()])
+                socket = self.host if self.tunnel is None else f"unix://{self.tunnel.socket}"
+                self._channel = local_channel(socket, [ages, IdempotentCreates()])
         return self._channel
+
+    @functools.cached_property
+    def credentials(self) -> Credentials:
+        """Those of the user of a `remote` session. Raises ClientError."""
+        from flota.client.credentials import read, unpack
+
+        target = self.target
+        return unpack(target.credentials)[1] if target.credentials else read(target.certificates, self.host)
 
     @property
     def remote(self) -> bool:
-        """Whether the session is with a remote manager instead of this machine's daemon."""
-        return self.host.startswith(_REMOTE)
+        """Whether the session is a user's with a manager's port, where no node's own services answer."""
+        return self.host.startswith(TCP)
+
+    @property
+    def elsewhere(self) -> bool:
+        """Whether the other end is another machine, over TLS or SSH."""
+        return self.host.startswith((TCP, SSH))
+
+    async def open(self, may_ask: bool = True) -> None:
+        """Needed before the first call over SSH. `may_ask`: whether ssh may prompt. Raises Unavailable."""
+        if self.host.startswith(SSH):
+            from flota.client.ssh import Tunnel
+
+            self.tunnel = Tunnel(machines_of(self.host), may_ask)
+            await self.tunnel.open()
 
     async def info(self) -> InfoResponse:
         """This machine's data from its daemon; empty for a remote manager."""
@@ -220,52 +241,33 @@ class Session:
         """Close the channel, if there is one."""
         if self._channel is not None:
             await self._channel.close()
+        if self.tunnel is not None:
+            await self.tunnel.close()
 
 
 @asynccontextmanager
 async def connect(
-    host: str = "",
+    host: str | Target = "",
     consistency: str = "",
     warn: Callable[[str], None] = _ignore,
     on_stale: Callable[[str], None] = _ignore,
 ) -> AsyncIterator[Session]:
-    """A session with `host`, FLOTA_HOST or the local daemon. A failed call leaves the block as a ClientError."""
-    session = Session(address_of(host or os.environ.get("FLOTA_HOST") or DEFAULT_HOST), consistency, warn, on_stale)
+    """A session with `host`, or where the command line would go. A failed call leaves the block as a ClientError."""
+    session = Session(target_of(host) if isinstance(host, str) else host, consistency, warn, on_stale)
     try:
+        await session.open()
         with session.typed_errors():
             yield session
     finally:
         await session.close()
 
 
-def certificates() -> Path:
-    """The directory of the user's ca.pem, cert.pem and key.pem."""
-    return Path(os.environ.get("FLOTA_CERT_PATH") or Path.home() / ".config/flota/user")
-
-
-def address_of(host: str) -> str:
-    """unix:///path, or tcp://host:port. Raises InvalidInput for other addresses."""
-    if host.startswith(_REMOTE):
-        name, colon, port = host.removeprefix(_REMOTE).rpartition(":")
-        return host if colon and port.isdigit() and name else f"{host}:{_PORT}"
-    return f"unix://{socket_path(host)}"
-
-
-def socket_path(host: str) -> str:
-    """The path within unix:///path. Raises InvalidInput for other addresses."""
-    if host.startswith("/"):
-        return host
-    if host.startswith("unix://") and host.removeprefix("unix://").startswith("/"):
-        return host.removeprefix("unix://")
-    raise InvalidInput(
-        f"invalid host {host!r}: unix:///path of a daemon's socket or tcp://manager is needed (-H, FLOTA_HOST)"
-    )
-
-
 def unreachable(host: str) -> ClientError | None:
     """An error that says which socket does not answer, why, and what to do. None when a process listens there."""
     import socket
 
+    if host.startswith(SSH):
+        return None
     path = socket_path(host)
     why = ""
     if not os.path.exists(path):
@@ -297,8 +299,10 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
 
     details = error.details() or error.code().name.lower().replace("_", " ")
     if error.code() == grpc.StatusCode.UNAVAILABLE and _never_connected(details):
-        if host.startswith(_REMOTE):
+        if host.startswith(TCP):
             return Unavailable(f"Cannot connect to {host}: is it a manager, and its port open? ({details})")
+        if host.startswith(SSH):
+            return Unavailable(f"Lost the connection to {host}")
         reason = unreachable(host)
         if reason is not None:
             return reason

@@ -3,7 +3,9 @@
 Imports nothing but gRPC, so that a command line that only asks the local daemon starts quickly.
 """
 
+import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -71,6 +73,33 @@ def user_channel(
     """A channel to a manager as a person, with the files that `flota user create` made. Raises OSError."""
     root, key, certificate = ((directory / f"{name}.pem").read_bytes() for name in ("ca", "key", "cert"))
     return _secure(address, grpc.ssl_channel_credentials(root, key, certificate), interceptors)
+
+
+def managers_channel(
+    root_pem: bytes,
+    certificate_pem: bytes,
+    key_pem: bytes,
+    addresses: Sequence[str],
+    interceptors: Sequence[grpc.aio.ClientInterceptor] = (),
+) -> grpc.aio.Channel:
+    """A user's channel to the first of these managers (host:port) that answers, then to another when it is lost."""
+    credentials = grpc.ssl_channel_credentials(root_pem, key_pem, certificate_pem)
+    return _secure(_any_of(addresses) if addresses[1:] else addresses[0], credentials, interceptors)
+
+
+def _any_of(addresses: Sequence[str]) -> str:
+    """A target with several addresses (gRPC's doc/naming.md). It takes only numbers, and of one family."""
+    found: dict[tuple[str, int], None] = {}
+    for address in addresses:
+        host, _, port = address.rpartition(":")
+        with suppress(OSError, UnicodeError):
+            for *_, place in socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM):
+                found[str(place[0]), int(port)] = None
+    if not found:
+        return addresses[0]
+    if not any(":" in ip for ip, _ in found):
+        return "ipv4:" + ",".join(f"{ip}:{port}" for ip, port in found)
+    return "ipv6:" + ",".join(f"[{ip if ':' in ip else f'::ffff:{ip}'}]:{port}" for ip, port in found)
 
 
 def join_channel(root_pem: bytes, certificate_pem: bytes, key_pem: bytes, address: str) -> grpc.aio.Channel:

@@ -27,8 +27,8 @@ CALLS = Rate(200, 2000)
 CERTIFICATES = Rate(0.2, 20)
 # Of one join token: whole clusters are begun at once.
 JOINS = Rate(50, 5000)
-_ISSUE = "/flota.v1.NodeCa/IssueNodeCertificate"
-_COUNTED = (Kind.CALLER_WORKER, Kind.CALLER_JOINER, Kind.CALLER_USER)
+_ISSUING = ("/flota.v1.NodeCa/IssueNodeCertificate", "/flota.v1.Users/RenewCertificate")
+_COUNTED = (Kind.CALLER_WORKER, Kind.CALLER_JOINER, Kind.CALLER_USER, Kind.CALLER_INVITED)
 # Callers that are remembered.
 _MOST = 50_000
 
@@ -43,7 +43,7 @@ class Rates:
 
     def check(self, path: str, caller: Caller) -> None:
         """Count a call. Raises ResourceExhausted."""
-        if path == _ISSUE:
+        if path in _ISSUING:
             joins = caller.kind == Kind.CALLER_JOINER
             self._take("joins" if joins else "certificates", caller, JOINS if joins else CERTIFICATES)
         elif caller.kind in _COUNTED:
@@ -51,6 +51,7 @@ class Rates:
 
     def _take(self, what: str, caller: Caller, rate: Rate) -> None:
         who = caller.node_id or caller.user or f"the join token for {'managers' if caller.role else 'workers'}"
+        who = "invitations" if caller.kind == Kind.CALLER_INVITED else who
         key, now = (what, who + caller.serial), self._clock()
         left, since = self._buckets.pop(key, (float(rate.at_once), now))
         left = min(rate.at_once, left + (now - since) * rate.per_second)

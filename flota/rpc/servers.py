@@ -91,7 +91,7 @@ def node_server(
         if not identity.reload() and now is shown:
             return None
         shown = now
-        roots = now.root_pem + b"".join(pem for pem, _ in now.joiners)
+        roots = b"".join((now.root_pem, *(pem for pem, _ in now.joiners), *now.invited, now.former_root_pem))
         return grpc.ssl_server_certificate_configuration([(identity.key_pem, identity.certificate_pem)], roots)
 
     first = configuration()

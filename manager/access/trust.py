@@ -46,6 +46,8 @@ class ClusterTrust:
             removed_nodes=frozenset(cluster.removed_nodes),
             role_now=self.role_now,
             users=dict(cluster.users),
+            invited=tuple(user.invitation.authority for user in cluster.users.values() if user.HasField("invitation")),
+            former_root_pem=cluster.root_ca.former_certificate if cluster.users else b"",
         )
 
     def role_now(

@@ -3,31 +3,46 @@
 import asyncio
 import datetime
 import re
-from collections.abc import AsyncIterator, Callable
+import secrets
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any
 
+from flota.manager.access import invitations, user_certificates
+from flota.manager.access.owners import current_rights
 from flota.manager.access.webhooks import remove_webhooks
-from flota.manager.ca.certificates import Signer
-from flota.manager.ca.service import certificate_life, roots_of
+from flota.manager.ca.certificates import MINIMUM_NODE_LIFE
+from flota.manager.ca.service import roots_of
 from flota.manager.clock import Clock, SystemClock, timestamp
+from flota.manager.control.redaction import hide_invitation
 from flota.manager.store import Store, Transaction
 from flota.rpc.answering import Audit
-from flota.rpc.auth.callers import current_caller
+from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED, check_call_here
 from flota.rpc.contract import methods
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.ownership import HOOK_USER
 from flota.v1 import users_pb2_grpc
+from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import (
+    AcceptInvitationRequest,
+    AcceptInvitationResponse,
     CreateUserRequest,
     CreateUserResponse,
+    GetCallerRequest,
+    GetCallerResponse,
     HoldRightRequest,
     HoldRightResponse,
+    InviteUserRequest,
+    InviteUserResponse,
     ListUsersRequest,
     ListUsersResponse,
     RemoveUserRequest,
     RemoveUserResponse,
+    RenewCertificateRequest,
+    RenewCertificateResponse,
+    UpdateUserRequest,
+    UpdateUserResponse,
     User,
     UserRole,
 )
@@ -37,13 +52,23 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
 MOST = 1000
 # Seconds for which the audit record of a machine's own call waits for its result. A later failure is another record.
 _RESULT_WITHIN = 5.0
+# The feature level from which all managers know a user by more than one certificate.
+_RENEWAL_LEVEL = 4
+_LONGEST_CERTIFICATE = datetime.timedelta(days=3650)
 
 
 class Users(users_pb2_grpc.UsersServicer):
     """On the leader."""
 
-    def __init__(self, store: Store, clock: Clock | None = None, note: Audit | None = None) -> None:
-        """`note` records what users ask of the managers' machines."""
+    def __init__(
+        self,
+        store: Store,
+        clock: Clock | None = None,
+        note: Audit | None = None,
+        managers: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        """`note` records what users ask of the managers' machines. `managers` gives their addresses."""
+        self._manager_addresses = managers
         self._store = store
         self._note = note
         # By user and id of the request: the function that ends the call's audit record.
@@ -52,37 +77,127 @@ class Users(users_pb2_grpc.UsersServicer):
 
     async def CreateUser(self, request: CreateUserRequest, context: Any) -> CreateUserResponse:
         """Raises InvalidArgument, AlreadyExists."""
-        if not _NAME.fullmatch(request.name):
-            raise InvalidArgument.of("name", request.name, "letters, digits, _ . @ and -, up to 63, are allowed")
-        if request.role not in UserRole.values() or not request.role:
-            raise InvalidArgument.of("role", int(request.role), "viewer, operator or admin is needed")
-        if request.stacks and request.role != UserRole.USER_ROLE_OPERATOR:
-            raise InvalidArgument("stacks are for operators: a viewer changes nothing, and an admin everything")
+        _check_new(request.name, request.role, request.stacks)
+        life = request.life.ToTimedelta() if request.HasField("life") else None
+        if life is not None and not MINIMUM_NODE_LIFE <= life <= _LONGEST_CERTIFICATE:
+            raise InvalidArgument.of("life", f"{life.total_seconds():g}s", "1h to 87600h (ten years) is allowed")
 
         def create(tx: Transaction) -> CreateUserResponse:
-            cluster = _copy(tx)
+            cluster, now = _copy(tx), self._clock.now()
             if request.name in cluster.users:
-                raise AlreadyExists(f"user {request.name} exists: remove it first to give it another certificate")
-            if len(cluster.users) >= MOST:
-                raise FailedPrecondition(f"there are {MOST} users, and no more can be")
-            now = datetime.datetime.fromtimestamp(self._clock.now(), datetime.UTC)
-            signer = Signer.of(cluster.root_ca)
-            chain, serial, end = signer.sign_user(request.csr, request.name, cluster.id, certificate_life(cluster), now)
-            user = cluster.users[request.name]
-            user.name, user.role, user.serial = request.name, request.role, serial
-            user.stacks.extend(sorted(set(request.stacks)))
-            user.created_at.CopyFrom(timestamp(self._clock.now()))
-            user.expires_at.CopyFrom(timestamp(end.timestamp()))
+                raise AlreadyExists(
+                    f"user {request.name} exists: remove it first, or give it another certificate by an invitation"
+                )
+            user = _add(cluster, request.name, request.role, request.stacks, now)
+            chain = user_certificates.issue(cluster, user, request.csr, now, life)
             tx.update(cluster)
             return CreateUserResponse(user=user, certificate=chain, root=roots_of(cluster))
 
         return await self._store.update(create)
 
+    async def InviteUser(self, request: InviteUserRequest, context: Any) -> InviteUserResponse:
+        """Raises InvalidArgument, AlreadyExists, FailedPrecondition."""
+        life = request.life.ToTimedelta().total_seconds() if request.HasField("life") else invitations.DEFAULT_LIFE
+
+        def invite(tx: Transaction) -> InviteUserResponse:
+            tx.check_level("an invitation", _RENEWAL_LEVEL)
+            cluster, now = _copy(tx), self._clock.now()
+            user = cluster.users.get(request.name)
+            if user is None:
+                if not request.role:
+                    raise NotFound(f"user {request.name} not found: a new user needs a role (--role)")
+                _check_new(request.name, request.role, request.stacks)
+                user = _add(cluster, request.name, request.role, request.stacks, now)
+                user.serial = secrets.token_hex(16)
+            elif (request.role or request.stacks) and (request.role, set(request.stacks)) != (
+                user.role,
+                set(user.stacks),
+            ):
+                raise AlreadyExists(
+                    f"user {user.name} exists with other rights: leave out role and stacks, or change them with "
+                    "flota user update"
+                )
+            token = invitations.invite(cluster, user, life, now)
+            tx.update(cluster)
+            return InviteUserResponse(
+                user=_shown(user), secret=token.secret, root_digest=token.digest, managers=self._managers()
+            )
+
+        return await self._store.update(invite)
+
+    async def AcceptInvitation(self, request: AcceptInvitationRequest, context: Any) -> AcceptInvitationResponse:
+        """Raises PermissionDenied; InvalidArgument, which leaves the invitation open."""
+        caller = current_caller()
+
+        def accept(tx: Transaction) -> AcceptInvitationResponse:
+            cluster, now = _copy(tx), self._clock.now()
+            user = invitations.redeem(cluster, request.secret, now)
+            chain = user_certificates.issue(cluster, user, request.csr, now) if request.csr else b""
+            tx.update(cluster)
+            return AcceptInvitationResponse(user=user, certificate=chain, root=roots_of(cluster))
+
+        answer = await self._store.update(accept)
+        if self._note is not None:
+            who = Caller(Kind.CALLER_USER, address=caller.address, user=answer.user.name, user_role=answer.user.role)
+            self._note(methods()["/flota.v1.Users/AcceptInvitation"], who, answer.user)("")
+        return answer
+
+    async def UpdateUser(self, request: UpdateUserRequest, context: Any) -> UpdateUserResponse:
+        """Raises NotFound, InvalidArgument."""
+
+        def update(tx: Transaction) -> UpdateUserResponse:
+            cluster = _copy(tx)
+            if request.name not in cluster.users:
+                raise NotFound(f"user {request.name} not found")
+            user = cluster.users[request.name]
+            user.role = request.role or user.role
+            user.stacks[:] = sorted(_updated_stacks(user, request))
+            _check_rights(user.role, user.stacks)
+            tx.update(cluster)
+            return UpdateUserResponse(user=_shown(user))
+
+        return await self._store.update(update)
+
+    async def GetCaller(self, request: GetCallerRequest, context: Any) -> GetCallerResponse:
+        """Raises InvalidArgument."""
+        cluster = self._store.cluster
+        if cluster is None:
+            raise FailedPrecondition("this swarm is not set up yet")
+        answer = GetCallerResponse(cluster_id=cluster.id, managers=self._managers(), root=roots_of(cluster))
+        if (user := cluster.users.get(current_caller().user)) is not None:
+            answer.user.CopyFrom(_shown(user))
+            if request.certificate:
+                certificate = user_certificates.parse(request.certificate)
+                answer.expires_at.FromDatetime(certificate.not_valid_after_utc)
+                answer.former_root = not user_certificates.is_of_newest_root(cluster, certificate)
+                is_due = user_certificates.is_due(cluster, user, certificate, self._clock.now())
+                answer.renew = is_due and cluster.feature_level >= _RENEWAL_LEVEL
+        return answer
+
+    async def RenewCertificate(self, request: RenewCertificateRequest, context: Any) -> RenewCertificateResponse:
+        """Raises InvalidArgument, PermissionDenied, FailedPrecondition."""
+        caller = current_caller()
+        if not caller.user:
+            raise FailedPrecondition("only a user's certificate is renewed this way")
+
+        def renew(tx: Transaction) -> RenewCertificateResponse:
+            tx.check_level("renewing a user's certificate", _RENEWAL_LEVEL)
+            current_rights(tx, caller)
+            cluster = _copy(tx)
+            chain = user_certificates.issue(cluster, cluster.users[caller.user], request.csr, self._clock.now())
+            tx.update(cluster)
+            return RenewCertificateResponse(certificate=chain, root=roots_of(cluster))
+
+        return await self._store.update(renew)
+
+    def _managers(self) -> list[str]:
+        return sorted(filter(None, self._manager_addresses()))
+
     async def ListUsers(self, request: ListUsersRequest, context: Any) -> ListUsersResponse:
         """By name."""
         cluster = self._store.cluster
         known: dict[str, User] = dict(cluster.users) if cluster is not None else {}
-        return ListUsersResponse(users=[known[name] for name in sorted(known)])
+        return ListUsersResponse(users=[_shown(known[name]) for name in sorted(known)])
 
     async def RemoveUser(self, request: RemoveUserRequest, context: Any) -> RemoveUserResponse:
         """Raises NotFound."""
@@ -124,6 +239,54 @@ class Users(users_pb2_grpc.UsersServicer):
             if (waiting := self._unrecorded.pop(key, None)) is not None:
                 waiting("")
         await asyncio.Event().wait()
+
+
+def _check_new(name: str, role: "UserRole.ValueType", stacks: Sequence[str]) -> None:
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument.of("name", name, "letters, digits, _ . @ and -, up to 63, are allowed")
+    _check_rights(role, stacks)
+
+
+def _check_rights(role: "UserRole.ValueType", stacks: Sequence[str]) -> None:
+    if not role or role not in UserRole.values():
+        raise InvalidArgument.of("role", int(role), "viewer, operator or admin is needed")
+    if stacks and role != UserRole.USER_ROLE_OPERATOR:
+        raise InvalidArgument("stacks are for operators: a viewer changes nothing, and an admin everything")
+    if "" in stacks:
+        raise InvalidArgument.of("stack", "", "a name is needed")
+
+
+def _add(cluster: Cluster, name: str, role: "UserRole.ValueType", stacks: Sequence[str], now: float) -> User:
+    if len(cluster.users) >= MOST:
+        raise FailedPrecondition(f"there are {MOST} users, and no more can be")
+    user = cluster.users[name]
+    user.name, user.role = name, role
+    user.stacks.extend(sorted(set(stacks)))
+    user.created_at.CopyFrom(timestamp(now))
+    return user
+
+
+def _updated_stacks(user: User, request: UpdateUserRequest) -> set[str]:
+    """`user` has the new role already. An empty set means all stacks, so it never comes about by removing."""
+    if request.all_stacks and (request.add_stacks or request.remove_stacks):
+        raise InvalidArgument("all stacks cannot be combined with stacks to add or remove")
+    if unknown := set(request.remove_stacks) - set(user.stacks):
+        raise InvalidArgument.of("stack", min(unknown), f"user {user.name} is not limited to it")
+    if request.all_stacks or user.role != UserRole.USER_ROLE_OPERATOR:
+        return set(request.add_stacks)
+    stacks = (set(user.stacks) - set(request.remove_stacks)) | set(request.add_stacks)
+    if user.stacks and not stacks:
+        raise InvalidArgument(
+            f"user {user.name} would have no stack left: make the user a viewer, or allow all stacks (--all-stacks)"
+        )
+    return stacks
+
+
+def _shown(user: User) -> User:
+    copy = User()
+    copy.CopyFrom(user)
+    hide_invitation(copy)
+    return copy
 
 
 def _copy(tx: Transaction) -> Cluster:

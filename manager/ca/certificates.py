@@ -113,14 +113,20 @@ class Signer:
         return cls(root.certificate, root.private_key, root.cross_signed + root.certificate)
 
     def sign_user(
-        self, request_pem: bytes, name: str, cluster_id: str, life: datetime.timedelta, now: datetime.datetime
+        self,
+        request_pem: bytes,
+        name: str,
+        cluster_id: str,
+        life: datetime.timedelta,
+        now: datetime.datetime,
+        user_serial: str = "",
     ) -> tuple[bytes, str, datetime.datetime]:
         """A person's certificate and its chain as PEM, its serial number and its end. Raises InvalidArgument.
 
-        It is a client's only, and has the names of no node.
+        It is a client's only, and has the names of no node. `user_serial` is that of a user who exists already.
         """
         end = now + max(life, MINIMUM_NODE_LIFE)
-        subject = (cluster_id, USER_OU, name)
+        subject = (cluster_id, USER_OU, name, *([user_serial] if user_serial else []))
         certificate = self._certificate(
             request_pem, subject, [x509.DNSName(USER_OU)], [ExtendedKeyUsageOID.CLIENT_AUTH], now - BACKDATE, end
         )
@@ -179,18 +185,18 @@ class Signer:
     def _certificate(
         self,
         request_pem: bytes,
-        subject: tuple[str, str, str],
+        subject: Sequence[str],
         names: Sequence[x509.GeneralName],
         purposes: Sequence[x509.ObjectIdentifier],
         begin: datetime.datetime,
         end: datetime.datetime,
     ) -> x509.Certificate:
-        """For the key of a request. `subject` is O, OU and CN. Raises InvalidArgument."""
-        kinds = NameOID.ORGANIZATION_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME
+        """For the key of a request. `subject` is O, OU, CN and perhaps serialNumber. Raises InvalidArgument."""
+        kinds = NameOID.ORGANIZATION_NAME, NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME, NameOID.SERIAL_NUMBER
         return (
             x509.CertificateBuilder()
             .subject_name(
-                x509.Name([x509.NameAttribute(kind, text) for kind, text in zip(kinds, subject, strict=True)])
+                x509.Name([x509.NameAttribute(kind, text) for kind, text in zip(kinds, subject, strict=False)])
             )
             .issuer_name(self._root.subject)
             .public_key(_asked_key(request_pem))

@@ -62,6 +62,7 @@ def finish(root: RootCa) -> None:
     if coming.certificate == root.certificate:
         root.ClearField("rotation")
         return
+    root.former_certificate = root.certificate
     root.certificate, root.private_key, root.cross_signed = coming.certificate, coming.private_key, coming.cross_signed
     root.digest = root_digest(root.certificate)
     root.join_tokens.worker = str(JoinToken.make(root.certificate))

@@ -9,6 +9,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.specs.ownership import FINGERPRINT
 from flota.v1.objects_pb2 import Cluster, Secret, Service, ServiceHistory, Task
 from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.users_pb2 import User
 
 
 def shown(thing: StoreObject) -> StoreObject:
@@ -83,4 +84,12 @@ def shown_cluster(cluster: Cluster) -> Cluster:
         copy.root_ca.rotation.private_key = b""
     copy.root_ca.ClearField("join_tokens")
     copy.unlock_key = b""
+    for user in copy.users.values():
+        hide_invitation(user)
     return copy
+
+
+def hide_invitation(user: User) -> None:
+    """Leave only its end."""
+    if user.HasField("invitation"):
+        user.invitation.secret_hash = user.invitation.authority = b""

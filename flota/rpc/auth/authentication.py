@@ -4,15 +4,18 @@ A certificate signed by the cluster's root belongs to a node; so does one signed
 chain that the root has signed: a new root during rotation (manager/ca/rotation.py). Its OU names a role, which counts
 only while the cluster has the same for the node: a demoted manager is a worker at once, whatever certificates it keeps.
 A certificate signed by a key derived from a join token belongs to a joiner with that token's role, whatever its subject
-says.
+says; one of an invitation's authority to somebody invited. The root before the last rotation counts only for users, and
+only with a key that the cluster has recorded for that user.
 """
 
 import datetime
+import hashlib
 from collections.abc import Callable
 from dataclasses import replace
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import NameOID
 
 from flota.rpc.auth.callers import Caller, Trust, UserRemoved
@@ -57,7 +60,7 @@ class CertificateAuthenticator:
                 self._cache.clear()
             self._cache[chain_pem] = shown
         caller, end = shown
-        if caller.kind == Kind.CALLER_JOINER:
+        if caller.kind in (Kind.CALLER_JOINER, Kind.CALLER_INVITED):
             return caller
         caller, known = _with_current_role(caller, trust)
         if not known and end < self._now():
@@ -81,7 +84,7 @@ class CertificateAuthenticator:
                 _attribute(certificate, kind) for kind in (NameOID.ORGANIZATIONAL_UNIT_NAME, NameOID.COMMON_NAME)
             )
             if unit == USER_OU:
-                return Caller(Kind.CALLER_USER, user=name, serial=f"{certificate.serial_number:x}")
+                return _user_of(certificate)
             try:
                 role = role_of_unit(unit)
             except ValueError as error:
@@ -89,9 +92,28 @@ class CertificateAuthenticator:
             kind = Kind.CALLER_MANAGER if role == NodeRole.NODE_ROLE_MANAGER else Kind.CALLER_WORKER
             return Caller(kind, name, role, since=certificate.not_valid_before_utc)
         for authority_pem, role in trust.joiners:
-            if _issued_by(certificate, x509.load_pem_x509_certificate(authority_pem)):
+            if issued_by(certificate, x509.load_pem_x509_certificate(authority_pem)):
                 return Caller(Kind.CALLER_JOINER, "", role)
+        if any(issued_by(certificate, x509.load_pem_x509_certificate(pem)) for pem in trust.invited):
+            return Caller(Kind.CALLER_INVITED)
+        if trust.former_root_pem and _is_of(chain, x509.load_pem_x509_certificates(trust.former_root_pem)):
+            caller = _user_of(certificate)
+            is_user = _attribute(certificate, NameOID.ORGANIZATIONAL_UNIT_NAME) == USER_OU
+            if is_user and caller.user in trust.users and key_digest(certificate) in trust.users[caller.user].keys:
+                return caller
+            raise Unauthenticated("the client certificate is of a root that this cluster has replaced")
         raise Unauthenticated("the client certificate is not of this cluster")
+
+
+def _user_of(certificate: x509.Certificate) -> Caller:
+    serial = _attribute(certificate, NameOID.SERIAL_NUMBER) or f"{certificate.serial_number:x}"
+    return Caller(Kind.CALLER_USER, user=_attribute(certificate, NameOID.COMMON_NAME), serial=serial)
+
+
+def key_digest(certificate: x509.Certificate) -> bytes:
+    """As in User.keys."""
+    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(key).digest()
 
 
 def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
@@ -111,8 +133,8 @@ def _with_current_role(caller: Caller, trust: Trust) -> tuple[Caller, bool]:
 
 def _is_of(chain: list[x509.Certificate], roots: list[x509.Certificate]) -> bool:
     """Whether one of the roots has signed the first certificate, or an authority of the chain that has."""
-    authorities = [one for one in chain[1:] if _is_authority(one) and any(_issued_by(one, root) for root in roots)]
-    return any(_issued_by(chain[0], issuer) for issuer in (*roots, *authorities))
+    authorities = [one for one in chain[1:] if _is_authority(one) and any(issued_by(one, root) for root in roots)]
+    return any(issued_by(chain[0], issuer) for issuer in (*roots, *authorities))
 
 
 def _is_authority(certificate: x509.Certificate) -> bool:
@@ -122,7 +144,7 @@ def _is_authority(certificate: x509.Certificate) -> bool:
         return False
 
 
-def _issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+def issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
     except (InvalidSignature, ValueError, TypeError):

@@ -113,7 +113,8 @@ def _only_certificates(*_: object) -> None:
 class Trust:
     """What a manager trusts at the moment. `root_pem` may be several certificates.
 
-    `joiners` maps the PEM of a join authority to its token's role.
+    `joiners` maps the PEM of a join authority to its token's role. `invited` has the authorities of open invitations.
+    `former_root_pem` counts only for users' recorded keys.
     """
 
     root_pem: bytes
@@ -121,7 +122,10 @@ class Trust:
     removed_nodes: frozenset[str] = frozenset()
     role_now: RoleNow = _only_certificates
     users: Mapping[str, User] = field(default_factory=dict)
+    invited: tuple[bytes, ...] = ()
+    former_root_pem: bytes = b""
 
     def signs_like(self, other: "Trust") -> bool:
         """Whether the same authorities sign certificates, with the same meaning."""
-        return (self.root_pem, self.joiners) == (other.root_pem, other.joiners)
+        same_roots = (self.root_pem, self.former_root_pem) == (other.root_pem, other.former_root_pem)
+        return same_roots and self.joiners == other.joiners

@@ -133,7 +133,8 @@ def shown_in(tls: "SSLObject | SSLSocket") -> Shown:
     parts: Any = certificate.get("subject", ())
     subject = {key: value for part in parts for key, value in part}
     unit, name = subject.get("organizationalUnitName", ""), subject.get("commonName", "")
-    return Shown(unit, name, f"{int(str(certificate['serialNumber']), 16):x}")
+    # A user's later certificates name the user's serial in their subject.
+    return Shown(unit, name, subject.get("serialNumber") or f"{int(str(certificate['serialNumber']), 16):x}")
 
 
 def role_of_unit(unit: str) -> "NodeRole.ValueType":

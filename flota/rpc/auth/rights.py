@@ -22,6 +22,7 @@ Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 VolumeCopies/ListHomes
 Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
+Users/GetCaller Users/RenewCertificate
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
 _OPERATOR = """
@@ -47,6 +48,7 @@ NodeDisks/PruneImages NodeDisks/PruneBuildCache
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove
+Users/InviteUser Users/UpdateUser
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
 """
 
@@ -91,7 +93,7 @@ RECORDED = frozenset(
     path
     for path, role in (NEEDED | NEEDED_HERE).items()
     if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_ONLY_LOOK)
-)
+) | {"/flota.v1.Users/RenewCertificate"}
 
 
 def role_word(role: "UserRole.ValueType") -> str:

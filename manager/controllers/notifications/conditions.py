@@ -197,7 +197,8 @@ async def ending_certificates(store: Store, now: float) -> AsyncIterator[Conditi
     for cluster in store.clusters:
         async for user in each(cluster.users.values()):
             end = seconds(user.expires_at)
-            if end and now >= end - min(_USER_CERTIFICATE_WARNING, (end - seconds(user.created_at)) / 4):
+            begin = max(seconds(user.created_at), seconds(user.renewed_at))
+            if end and now >= end - min(_USER_CERTIFICATE_WARNING, (end - begin) / 4):
                 yield Condition(f"user {user.name}", f"the certificate of user {user.name} ends {_time(end)}")
 
 

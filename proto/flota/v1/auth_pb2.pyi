@@ -40,6 +40,8 @@ class _CallerEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Caller.ValueTy
     """A process on this machine, on the daemon's unix socket (file permissions control access)."""
     CALLER_USER: _Caller.ValueType  # 5
     """A person or a program with a certificate of its own (users.proto). No method names it: flota.rpc.auth.rights does."""
+    CALLER_INVITED: _Caller.ValueType  # 100
+    """Somebody who proves in the TLS handshake that they know the secret of an invitation (users.proto)."""
 
 class Caller(_Caller, metaclass=_CallerEnumTypeWrapper):
     """The kinds of caller the transport can prove."""
@@ -55,6 +57,8 @@ CALLER_LOCAL: Caller.ValueType  # 4
 """A process on this machine, on the daemon's unix socket (file permissions control access)."""
 CALLER_USER: Caller.ValueType  # 5
 """A person or a program with a certificate of its own (users.proto). No method names it: flota.rpc.auth.rights does."""
+CALLER_INVITED: Caller.ValueType  # 100
+"""Somebody who proves in the TLS handshake that they know the secret of an invitation (users.proto)."""
 Global___Caller: _TypeAlias = Caller  # noqa: Y015
 
 class _Route:

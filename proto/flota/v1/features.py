@@ -18,6 +18,7 @@
 |   | registry mirrors and insecure registries of the swarm |
 |   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
 |   | backup targets, and plans of backups |
+|   | invitations of users, and their renewed certificates |
 |   | moves of volumes
 |   | which nodes have fetched the images of an update; images that only one node has
 |   | how Docker's clients gave a service, their updates without a change, and Raft's ticks

@@ -1287,6 +1287,7 @@ class RootCa(_message.Message):
     JOIN_TOKENS_FIELD_NUMBER: _builtins.int
     CROSS_SIGNED_FIELD_NUMBER: _builtins.int
     ROTATION_FIELD_NUMBER: _builtins.int
+    FORMER_CERTIFICATE_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """PEM"""
     private_key: _builtins.bytes
@@ -1296,6 +1297,8 @@ class RootCa(_message.Message):
     """PEM of this root's name and key, signed by the root before it; empty unless there was one. It follows every node
     certificate, so that nodes that still trust only the previous root accept them.
     """
+    former_certificate: _builtins.bytes
+    """PEM of the root before the last rotation: users' certificates of it count if User.keys has their key."""
     @_builtins.property
     def join_tokens(self) -> _types_pb2.JoinTokens: ...
     @_builtins.property
@@ -1311,10 +1314,11 @@ class RootCa(_message.Message):
         join_tokens: _types_pb2.JoinTokens | None = ...,
         cross_signed: _builtins.bytes = ...,
         rotation: Global___RootRotation | None = ...,
+        former_certificate: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["join_tokens", b"join_tokens", "rotation", b"rotation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cross_signed", b"cross_signed", "digest", b"digest", "join_tokens", b"join_tokens", "private_key", b"private_key", "rotation", b"rotation"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cross_signed", b"cross_signed", "digest", b"digest", "former_certificate", b"former_certificate", "join_tokens", b"join_tokens", "private_key", b"private_key", "rotation", b"rotation"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

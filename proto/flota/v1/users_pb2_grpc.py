@@ -40,6 +40,31 @@ class UsersStub:
                 request_serializer=flota_dot_v1_dot_users__pb2.CreateUserRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
                 _registered_method=True)
+        self.InviteUser = channel.unary_unary(
+                '/flota.v1.Users/InviteUser',
+                request_serializer=flota_dot_v1_dot_users__pb2.InviteUserRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.InviteUserResponse.FromString,
+                _registered_method=True)
+        self.AcceptInvitation = channel.unary_unary(
+                '/flota.v1.Users/AcceptInvitation',
+                request_serializer=flota_dot_v1_dot_users__pb2.AcceptInvitationRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.AcceptInvitationResponse.FromString,
+                _registered_method=True)
+        self.UpdateUser = channel.unary_unary(
+                '/flota.v1.Users/UpdateUser',
+                request_serializer=flota_dot_v1_dot_users__pb2.UpdateUserRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.UpdateUserResponse.FromString,
+                _registered_method=True)
+        self.GetCaller = channel.unary_unary(
+                '/flota.v1.Users/GetCaller',
+                request_serializer=flota_dot_v1_dot_users__pb2.GetCallerRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.GetCallerResponse.FromString,
+                _registered_method=True)
+        self.RenewCertificate = channel.unary_unary(
+                '/flota.v1.Users/RenewCertificate',
+                request_serializer=flota_dot_v1_dot_users__pb2.RenewCertificateRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.RenewCertificateResponse.FromString,
+                _registered_method=True)
         self.ListUsers = channel.unary_unary(
                 '/flota.v1.Users/ListUsers',
                 request_serializer=flota_dot_v1_dot_users__pb2.ListUsersRequest.SerializeToString,
@@ -63,6 +88,41 @@ class UsersServicer:
 
     def CreateUser(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def InviteUser(self, request, context):
+        """Creates the user unless there is one, and replaces the user's open invitation.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptInvitation(self, request, context):
+        """Uses an invitation up.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def UpdateUser(self, request, context):
+        """The new rights hold at once, also on connections that are open.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetCaller(self, request, context):
+        """Who the caller is.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RenewCertificate(self, request, context):
+        """Another certificate for the calling user. The earlier ones stay valid until they end.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -95,6 +155,31 @@ def add_UsersServicer_to_server(servicer, server):
                     servicer.CreateUser,
                     request_deserializer=flota_dot_v1_dot_users__pb2.CreateUserRequest.FromString,
                     response_serializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.SerializeToString,
+            ),
+            'InviteUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.InviteUser,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.InviteUserRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.InviteUserResponse.SerializeToString,
+            ),
+            'AcceptInvitation': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptInvitation,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.AcceptInvitationRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.AcceptInvitationResponse.SerializeToString,
+            ),
+            'UpdateUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateUser,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.UpdateUserRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.UpdateUserResponse.SerializeToString,
+            ),
+            'GetCaller': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCaller,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.GetCallerRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.GetCallerResponse.SerializeToString,
+            ),
+            'RenewCertificate': grpc.unary_unary_rpc_method_handler(
+                    servicer.RenewCertificate,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.RenewCertificateRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.RenewCertificateResponse.SerializeToString,
             ),
             'ListUsers': grpc.unary_unary_rpc_method_handler(
                     servicer.ListUsers,
@@ -140,6 +225,141 @@ class Users:
             '/flota.v1.Users/CreateUser',
             flota_dot_v1_dot_users__pb2.CreateUserRequest.SerializeToString,
             flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def InviteUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/InviteUser',
+            flota_dot_v1_dot_users__pb2.InviteUserRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.InviteUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptInvitation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/AcceptInvitation',
+            flota_dot_v1_dot_users__pb2.AcceptInvitationRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.AcceptInvitationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UpdateUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/UpdateUser',
+            flota_dot_v1_dot_users__pb2.UpdateUserRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.UpdateUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCaller(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/GetCaller',
+            flota_dot_v1_dot_users__pb2.GetCallerRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.GetCallerResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewCertificate(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/RenewCertificate',
+            flota_dot_v1_dot_users__pb2.RenewCertificateRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.RenewCertificateResponse.FromString,
             options,
             channel_credentials,
             insecure,

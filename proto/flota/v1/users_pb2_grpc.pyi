@@ -36,6 +36,16 @@ class UsersStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> UsersAsyncStub: ...
     CreateUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.CreateUserRequest, _users_pb2.CreateUserResponse]
+    InviteUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.InviteUserRequest, _users_pb2.InviteUserResponse]
+    """Creates the user unless there is one, and replaces the user's open invitation."""
+    AcceptInvitation: _grpc.UnaryUnaryMultiCallable[_users_pb2.AcceptInvitationRequest, _users_pb2.AcceptInvitationResponse]
+    """Uses an invitation up."""
+    UpdateUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.UpdateUserRequest, _users_pb2.UpdateUserResponse]
+    """The new rights hold at once, also on connections that are open."""
+    GetCaller: _grpc.UnaryUnaryMultiCallable[_users_pb2.GetCallerRequest, _users_pb2.GetCallerResponse]
+    """Who the caller is."""
+    RenewCertificate: _grpc.UnaryUnaryMultiCallable[_users_pb2.RenewCertificateRequest, _users_pb2.RenewCertificateResponse]
+    """Another certificate for the calling user. The earlier ones stay valid until they end."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]
     RemoveUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.RemoveUserRequest, _users_pb2.RemoveUserResponse]
     """The user is refused from then on, on every manager and on connections that are open."""
@@ -50,6 +60,16 @@ class UsersAsyncStub(UsersStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateUser: _aio.UnaryUnaryMultiCallable[_users_pb2.CreateUserRequest, _users_pb2.CreateUserResponse]  # type: ignore[assignment]
+    InviteUser: _aio.UnaryUnaryMultiCallable[_users_pb2.InviteUserRequest, _users_pb2.InviteUserResponse]  # type: ignore[assignment]
+    """Creates the user unless there is one, and replaces the user's open invitation."""
+    AcceptInvitation: _aio.UnaryUnaryMultiCallable[_users_pb2.AcceptInvitationRequest, _users_pb2.AcceptInvitationResponse]  # type: ignore[assignment]
+    """Uses an invitation up."""
+    UpdateUser: _aio.UnaryUnaryMultiCallable[_users_pb2.UpdateUserRequest, _users_pb2.UpdateUserResponse]  # type: ignore[assignment]
+    """The new rights hold at once, also on connections that are open."""
+    GetCaller: _aio.UnaryUnaryMultiCallable[_users_pb2.GetCallerRequest, _users_pb2.GetCallerResponse]  # type: ignore[assignment]
+    """Who the caller is."""
+    RenewCertificate: _aio.UnaryUnaryMultiCallable[_users_pb2.RenewCertificateRequest, _users_pb2.RenewCertificateResponse]  # type: ignore[assignment]
+    """Another certificate for the calling user. The earlier ones stay valid until they end."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_users_pb2.ListUsersRequest, _users_pb2.ListUsersResponse]  # type: ignore[assignment]
     RemoveUser: _aio.UnaryUnaryMultiCallable[_users_pb2.RemoveUserRequest, _users_pb2.RemoveUserResponse]  # type: ignore[assignment]
     """The user is refused from then on, on every manager and on connections that are open."""
@@ -67,6 +87,46 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.CreateUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.CreateUserResponse, _abc.Awaitable[_users_pb2.CreateUserResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def InviteUser(
+        self,
+        request: _users_pb2.InviteUserRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.InviteUserResponse, _abc.Awaitable[_users_pb2.InviteUserResponse]]:
+        """Creates the user unless there is one, and replaces the user's open invitation."""
+
+    @_abc_1.abstractmethod
+    def AcceptInvitation(
+        self,
+        request: _users_pb2.AcceptInvitationRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.AcceptInvitationResponse, _abc.Awaitable[_users_pb2.AcceptInvitationResponse]]:
+        """Uses an invitation up."""
+
+    @_abc_1.abstractmethod
+    def UpdateUser(
+        self,
+        request: _users_pb2.UpdateUserRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.UpdateUserResponse, _abc.Awaitable[_users_pb2.UpdateUserResponse]]:
+        """The new rights hold at once, also on connections that are open."""
+
+    @_abc_1.abstractmethod
+    def GetCaller(
+        self,
+        request: _users_pb2.GetCallerRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.GetCallerResponse, _abc.Awaitable[_users_pb2.GetCallerResponse]]:
+        """Who the caller is."""
+
+    @_abc_1.abstractmethod
+    def RenewCertificate(
+        self,
+        request: _users_pb2.RenewCertificateRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.RenewCertificateResponse, _abc.Awaitable[_users_pb2.RenewCertificateResponse]]:
+        """Another certificate for the calling user. The earlier ones stay valid until they end."""
 
     @_abc_1.abstractmethod
     def ListUsers(

@@ -73,5 +73,5 @@ def test_a_host_that_is_none(flota: Flota, monkeypatch: pytest.MonkeyPatch, host
     monkeypatch.delenv("FLOTA_HOST")
     done = flota("-H", host or "nonsense", "node", "ls")
     assert done.status == 125
-    allowed = "unix:///path of a daemon's socket or tcp://manager is needed (-H, FLOTA_HOST)"
+    allowed = "unix:///path of a daemon's socket, tcp://manager or ssh://manager is needed (-H, FLOTA_HOST)"
     assert done.err == f"flota: invalid host {host or 'nonsense'!r}: {allowed}\n"

@@ -1,0 +1,58 @@
+"""Addresses as -H and FLOTA_HOST take them: a socket, or one or more managers over TLS or SSH."""
+
+from __future__ import annotations
+
+import re
+
+from flota.client.errors import InvalidInput
+
+# The same as flota.rpc.channels.DEFAULT_HOST; importing that would import gRPC.
+DEFAULT_HOST = "unix:///run/flota/flota.sock"
+TCP, SSH = "tcp://", "ssh://"
+MANAGER_PORT = 2377
+# The first line of `flota dial-stdio`. What a login script prints before it is skipped.
+GREETING = b"flota-dial-stdio-1\n"
+# Neither a user nor a host begins with "-": ssh would read it as an option.
+_MACHINE = r"(?:(\w[\w.@+\\-]*)@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\])(?::([0-9]{1,5}))?"
+
+
+def address_of(host: str) -> str:
+    """unix:///path, tcp://HOST:PORT[,…] or ssh://[USER@]HOST[:PORT][,…]. Raises InvalidInput for other addresses."""
+    if host.startswith(TCP):
+        parts = (parts_of(one) for one in machines_of(host))
+        return TCP + ",".join(f"{name}:{port or MANAGER_PORT}" for _, name, port in parts)
+    if host.startswith(SSH):
+        return SSH + ",".join(machines_of(host))
+    return f"unix://{socket_path(host)}"
+
+
+def machines_of(host: str) -> list[str]:
+    """The machines of a tcp:// or ssh:// address, without the scheme. Raises InvalidInput."""
+    scheme = TCP if host.startswith(TCP) else SSH
+    machines = [one.removeprefix(scheme).removesuffix("/") for one in host.split(",")]
+    for machine in machines:
+        if "://" in machine:
+            raise InvalidInput(f"invalid host {host!r}: all managers are reached the same way, {TCP} or {SSH}")
+        if parts_of(machine)[0] and scheme == TCP:
+            raise InvalidInput(f"invalid host {host!r}: with {TCP} the certificate names the user")
+    return machines
+
+
+def parts_of(machine: str) -> tuple[str, str, int]:
+    """User, host and port of [USER@]HOST[:PORT]; empty and 0 for those not given. Raises InvalidInput."""
+    found = re.fullmatch(_MACHINE, machine)
+    if found is None or not 0 < int(found[3] or 1) < 65536:
+        raise InvalidInput(f"invalid host {machine!r}: [USER@]HOST[:PORT] is needed, an IPv6 address in brackets")
+    return found[1] or "", found[2], int(found[3] or 0)
+
+
+def socket_path(host: str) -> str:
+    """The path within unix:///path. Raises InvalidInput for other addresses."""
+    if host.startswith("/"):
+        return host
+    if host.startswith("unix://") and host.removeprefix("unix://").startswith("/"):
+        return host.removeprefix("unix://")
+    raise InvalidInput(
+        f"invalid host {host!r}: unix:///path of a daemon's socket, tcp://manager or ssh://manager is needed "
+        "(-H, FLOTA_HOST)"
+    )

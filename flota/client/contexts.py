@@ -1,0 +1,135 @@
+"""Contexts: the swarms that a user works with, by name, and which of them is in use.
+
+Each is a directory of ~/.config/flota/contexts with context.json and, for a user's certificate, ca.pem, cert.pem and
+key.pem. Files are replaced whole, so commands that run at the same time never read half of one.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from flota.client.addresses import address_of
+from flota.client.errors import ClientError, Conflict, InvalidInput, Missing
+
+# The context that always exists: this machine's daemon.
+DEFAULT = "default"
+_NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.+-]{0,62}"
+_FILE = "context.json"
+
+
+class Context(NamedTuple):
+    """`hosts` are managers of one swarm: all ssh://[USER@]HOST[:PORT], or all tcp://HOST:PORT.
+
+    `learned` are the managers that the swarm itself has named; they are tried after `hosts`.
+    """
+
+    name: str
+    hosts: tuple[str, ...]
+    learned: tuple[str, ...] = ()
+
+    @property
+    def address(self) -> str:
+        """All managers, as -H takes them."""
+        return address_of(",".join(dict.fromkeys((*self.hosts, *self.learned))))
+
+    @property
+    def directory(self) -> Path:
+        return _directory(self.name)
+
+
+def home() -> Path:
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "flota"
+
+
+def check_name(name: str) -> None:
+    """Raises InvalidInput."""
+    if not re.fullmatch(_NAME, name):
+        raise InvalidInput(f"invalid context name {name!r}: letters, digits, _ . + and -, up to 63, are allowed")
+
+
+def check_free(name: str) -> None:
+    """Raises InvalidInput, Conflict."""
+    if name == DEFAULT or (_directory(name) / _FILE).exists():
+        raise Conflict(f"context {name} exists: choose another name, or remove it (flota context rm {name})")
+
+
+def _directory(name: str) -> Path:
+    check_name(name)
+    return home() / "contexts" / name
+
+
+def names() -> list[str]:
+    """Of the stored contexts, sorted."""
+    return sorted(path.parent.name for path in (home() / "contexts").glob(f"*/{_FILE}"))
+
+
+def load(name: str) -> Context:
+    """Raises Missing, or ClientError for a damaged file."""
+    path = _directory(name) / _FILE
+    try:
+        stored = json.loads(path.read_bytes())
+        hosts, learned = stored["hosts"], stored.get("learned", [])
+        if not hosts or not all(isinstance(one, list) for one in (hosts, learned)):
+            raise ValueError("a list of hosts is needed")
+        address_of(",".join(hosts + learned))
+    except FileNotFoundError:
+        raise Missing(f"no such context: {name} (flota context ls)") from None
+    except (ValueError, KeyError, TypeError, RecursionError, InvalidInput) as error:
+        raise ClientError(f"{path} is damaged ({error}): flota context rm {name}, and add it again") from None
+    return Context(name, tuple(hosts), tuple(learned))
+
+
+def save(context: Context, files: Mapping[str, bytes] | None = None) -> None:
+    """Create or replace a context; `files` go into its directory. Raises InvalidInput."""
+    if context.name == DEFAULT:
+        raise InvalidInput(f"the context {DEFAULT} is this machine's daemon: choose another name")
+    address_of(",".join((*context.hosts, *context.learned)))
+    for name, data in (files or {}).items():
+        replace_file(context.directory / name, data)
+    text = json.dumps({"hosts": context.hosts, "learned": context.learned}, indent=2)
+    replace_file(context.directory / _FILE, f"{text}\n".encode())
+
+
+def remove(name: str) -> None:
+    """Remove a context with its key. Raises Missing."""
+    import shutil
+
+    if not _directory(name).is_dir():
+        raise Missing(f"no such context: {name} (flota context ls)")
+    if current() == name:
+        use(DEFAULT)
+    shutil.rmtree(_directory(name))
+
+
+def current() -> str:
+    """The name that `use` was given last."""
+    try:
+        return (home() / "current-context").read_text(errors="replace").strip() or DEFAULT
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return DEFAULT
+
+
+def use(name: str) -> None:
+    """Send later commands to this context. Raises Missing."""
+    if name != DEFAULT:
+        load(name)
+    replace_file(home() / "current-context", f"{name}\n".encode())
+
+
+def replace_file(path: Path, data: bytes) -> None:
+    """Write a file that only its owner can read, whole or not at all."""
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    new = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
+    try:
+        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        new.replace(path)
+    finally:
+        new.unlink(missing_ok=True)

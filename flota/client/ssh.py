@@ -1,0 +1,186 @@
+"""Reaches a manager's socket through the user's own `ssh`, with its configuration and agent.
+
+On the manager, `flota dial-stdio` joins its standard input and output to the daemon's socket. Here a socket in a
+private directory stands in for that one; each connection to it is one `ssh` to the first manager that answers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import shutil
+import sys
+import tempfile
+from asyncio.subprocess import PIPE, Process
+from collections.abc import Sequence
+from contextlib import suppress
+
+from flota.client.addresses import GREETING, parts_of
+from flota.client.errors import Unavailable
+
+# The daemon's socket is root's. `sh -c`, because the user's shell may be any.
+_SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec flota dial-stdio "$@"; else exec sudo -n flota dial-stdio "$@"; fi'
+# A manager that loses power is noticed within about ten seconds.
+_OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3", "RemoteCommand=none")
+# Seconds after which the next manager is tried as well.
+_HEAD_START = 0.7
+# What ssh says in batch mode where it would otherwise ask the user.
+_WOULD_ASK = ("Permission denied", "Host key verification failed")
+_CHUNK = 1 << 18
+
+
+def ssh_command(machine: str, options: Sequence[str] = ()) -> list[str]:
+    """`ssh` to [USER@]HOST[:PORT] without a terminal; append the remote command. Raises InvalidInput."""
+    user, host, port = parts_of(machine)
+    command = ["ssh", "-T", *(word for option in (*options, *_OPTIONS) for word in ("-o", option))]
+    return [*command, *(["-l", user] if user else []), *(["-p", str(port)] if port else []), "--", host.strip("[]")]
+
+
+class _Link:
+    """One `ssh` process."""
+
+    def __init__(self, machine: str, process: Process) -> None:
+        assert process.stdout is not None
+        assert process.stdin is not None
+        self.machine, self.reader, self.writer = machine, process.stdout, process.stdin
+        self._process = process
+        self._last_line = ""
+        self._errors = asyncio.create_task(self._read_errors())
+
+    async def _read_errors(self) -> None:
+        assert self._process.stderr is not None
+        while data := await self._process.stderr.read(_CHUNK):
+            self._last_line = data.decode(errors="replace").strip().rpartition("\n")[2] or self._last_line
+
+    async def why_ended(self) -> str:
+        # With ControlPersist another process keeps standard error open.
+        await asyncio.wait([self._errors], timeout=0.5)
+        if "no such command" in self._last_line:
+            return "its flota is too old for SSH: upgrade it"
+        return self._last_line.removeprefix("flota: ") or "ssh ended without an answer"
+
+    async def close(self) -> None:
+        self.writer.close()
+        with suppress(ProcessLookupError):
+            self._process.terminate()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                # The process counts as ended only when its output has been read.
+                await self.reader.read()
+                await self._process.wait()
+        self._errors.cancel()
+
+
+class Tunnel:
+    """`open`, use `socket`, then `close`. `machine` is the manager that answered last."""
+
+    def __init__(self, machines: Sequence[str], may_ask: bool = True) -> None:
+        """`may_ask`: whether ssh may ask on the terminal for a password, or about a host's key."""
+        self._machines = list(machines)
+        self._may_ask = may_ask
+        self._directory = self.socket = self.machine = ""
+        self._unused: _Link | None = None
+        self._server: asyncio.Server | None = None
+        self._relays: set[asyncio.Task[None]] = set()
+
+    async def open(self) -> None:
+        """Raises Unavailable, with each manager's reason."""
+        self._unused = await self._dial(self._may_ask)
+        self._directory = tempfile.mkdtemp(prefix="flota-ssh-")
+        self.socket = f"{self._directory}/sock"
+        self._server = await asyncio.start_unix_server(self._accept, self.socket)
+
+    async def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        for relay in self._relays:
+            relay.cancel()
+        await asyncio.gather(*self._relays, return_exceptions=True)
+        if self._unused is not None:
+            await self._unused.close()
+        if self._directory:
+            shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        relay = asyncio.create_task(self._relay(reader, writer))
+        self._relays.add(relay)
+        relay.add_done_callback(self._relays.discard)
+
+    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        link, self._unused = self._unused, None
+        copies: list[asyncio.Task[None]] = []
+        try:
+            link = link or await self._dial(may_ask=False)
+            copies += map(asyncio.create_task, (_copy(reader, link.writer), _copy(link.reader, writer)))
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+        except Unavailable:
+            # gRPC sees the closed connection, fails its calls, and connects again.
+            pass
+        finally:
+            writer.close()
+            for copy in copies:
+                copy.cancel()
+            await asyncio.gather(*copies, return_exceptions=True)
+            if link is not None:
+                await link.close()
+
+    async def _dial(self, may_ask: bool) -> _Link:
+        reasons: dict[str, str] = {}
+        alone = len(self._machines) == 1
+        # Several at once must not ask on the same terminal.
+        link = await self._race(reasons, batch=not (may_ask and alone))
+        if may_ask and not alone and sys.stdin is not None and sys.stdin.isatty():
+            for machine, reason in list(reasons.items()):
+                if link is None and any(words in reason for words in _WOULD_ASK):
+                    link = await self._attempt(machine, reasons, batch=False)
+        if link is None:
+            said = "; ".join(f"{machine}: {reasons[machine]}" for machine in self._machines)
+            raise Unavailable(f"Cannot connect over SSH to {said}")
+        self.machine = link.machine
+        self._machines.sort(key=lambda machine: machine != self.machine)
+        return link
+
+    async def _race(self, reasons: dict[str, str], batch: bool) -> _Link | None:
+        waiting = list(self._machines)
+        attempts: list[asyncio.Task[_Link | None]] = []
+        winner: _Link | None = None
+        try:
+            while winner is None and (waiting or not all(one.done() for one in attempts)):
+                if waiting:
+                    attempts.append(asyncio.create_task(self._attempt(waiting.pop(0), reasons, batch)))
+                running, limit = [one for one in attempts if not one.done()], _HEAD_START if waiting else None
+                await asyncio.wait(running, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+                winner = next((one.result() for one in attempts if one.done() and one.result()), None)
+            return winner
+        finally:
+            for attempt in attempts:
+                attempt.cancel()
+            for result in await asyncio.gather(*attempts, return_exceptions=True):
+                if isinstance(result, _Link) and result is not winner:
+                    await result.close()
+
+    async def _attempt(self, machine: str, reasons: dict[str, str], batch: bool) -> _Link | None:
+        # Of several machines, only a manager will do; a single one may be any node.
+        remote = shlex.join(["sh", "-c", _SCRIPT, "sh", *(["--manager"] if self._machines[1:] else [])])
+        command = ssh_command(machine, ["ClearAllForwardings=yes", *(["BatchMode=yes"] if batch else [])])
+        try:
+            process = await asyncio.create_subprocess_exec(*command, remote, stdin=PIPE, stdout=PIPE, stderr=PIPE)
+        except OSError as error:
+            raise Unavailable(f"cannot run ssh: {error.strerror}: install OpenSSH's client") from None
+        link, greeted = _Link(machine, process), False
+        try:
+            await link.reader.readuntil(GREETING)
+            greeted = True
+        except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+            reasons[machine] = await link.why_ended()
+        finally:
+            if not greeted:
+                await link.close()
+        return link if greeted else None
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(ConnectionError):
+        while data := await reader.read(_CHUNK):
+            writer.write(data)
+            await writer.drain()

@@ -1,0 +1,51 @@
+"""Invitations: a secret that lets somebody become a user once, for a short time.
+
+It has the form of a join token, and the TLS handshake proves it in the same way (rpc/auth/tokens.py), but its holder
+may call only AcceptInvitation. The store keeps the secret's hash and the public half of its authority.
+"""
+
+import hashlib
+import hmac
+
+from flota.manager.clock import seconds, timestamp
+from flota.rpc.auth.tokens import JoinToken, join_authority
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from flota.v1.objects_pb2 import Cluster
+from flota.v1.users_pb2 import User
+
+DEFAULT_LIFE, LONGEST_LIFE = 3600.0, 7 * 86400.0
+# Open ones, at most: managers name each one's authority in every TLS handshake.
+MOST = 100
+
+
+def invite(cluster: Cluster, user: User, life: float, now: float) -> JoinToken:
+    """Give `user` an invitation in place of the one before. Raises InvalidArgument, FailedPrecondition."""
+    if not 0 < life <= LONGEST_LIFE:
+        raise InvalidArgument.of("life", f"{life:g}s", "more than 0s, up to 168h, is allowed")
+    user.ClearField("invitation")
+    for other in cluster.users.values():
+        if other.HasField("invitation") and seconds(other.invitation.expires_at) <= now:
+            other.ClearField("invitation")
+    if sum(other.HasField("invitation") for other in cluster.users.values()) >= MOST:
+        raise FailedPrecondition(f"{MOST} invitations are open: wait until some are accepted or expire")
+    token = JoinToken.make(cluster.root_ca.certificate)
+    user.invitation.secret_hash = _hash(token.secret)
+    user.invitation.authority = join_authority(token)
+    user.invitation.expires_at.CopyFrom(timestamp(now + life))
+    return token
+
+
+def redeem(cluster: Cluster, secret: str, now: float) -> User:
+    """The user of `cluster` whom the secret invites, without the invitation. Raises PermissionDenied."""
+    wanted = _hash(secret)
+    for user in cluster.users.values():
+        if hmac.compare_digest(user.invitation.secret_hash, wanted):
+            if seconds(user.invitation.expires_at) <= now:
+                raise PermissionDenied(f"the invitation has expired: ask for another (flota user invite {user.name})")
+            user.ClearField("invitation")
+            return user
+    raise PermissionDenied("the invitation was used, withdrawn or has expired: ask for another (flota user invite)")
+
+
+def _hash(secret: str) -> bytes:
+    return hashlib.sha256(secret.encode()).digest()

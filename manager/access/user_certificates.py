@@ -1,0 +1,57 @@
+"""Users' certificates: issuing them, and when one is due for renewal.
+
+A user is known by name and serial, which every certificate of that user repeats; so rights, schedules and webhooks
+outlast a renewal. The user's public keys are recorded: after a rotation of the root, a certificate of the former root
+counts only with one of them, so the former root's key is of no use to anybody.
+"""
+
+import datetime
+
+from cryptography import x509
+
+from flota.manager.ca.certificates import BACKDATE, Signer
+from flota.manager.ca.service import certificate_life
+from flota.manager.clock import seconds, timestamp
+from flota.rpc.auth.authentication import issued_by, key_digest
+from flota.rpc.errors import InvalidArgument
+from flota.v1.objects_pb2 import Cluster
+from flota.v1.users_pb2 import User
+
+# Of one user; the one that was renewed longest ago is forgotten.
+MOST_KEYS = 10
+
+
+def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.timedelta | None = None) -> bytes:
+    """PEM of a certificate and its chain; records it in `user`. Raises InvalidArgument."""
+    at = datetime.datetime.fromtimestamp(now, datetime.UTC)
+    signer = Signer.of(cluster.root_ca)
+    chain, serial, end = signer.sign_user(
+        csr, user.name, cluster.id, life or certificate_life(cluster), at, user.serial
+    )
+    user.serial = user.serial or serial
+    key = key_digest(x509.load_pem_x509_certificate(chain))
+    user.keys[:] = [*(other for other in user.keys if other != key), key][-MOST_KEYS:]
+    user.expires_at.CopyFrom(timestamp(max(end.timestamp(), seconds(user.expires_at))))
+    user.renewed_at.CopyFrom(timestamp(now))
+    return chain
+
+
+def parse(pem: bytes) -> x509.Certificate:
+    """The first certificate of a chain. Raises InvalidArgument."""
+    try:
+        return x509.load_pem_x509_certificate(pem)
+    except (ValueError, x509.InvalidVersion):
+        raise InvalidArgument("invalid certificate: PEM is needed") from None
+
+
+def is_of_newest_root(cluster: Cluster, certificate: x509.Certificate) -> bool:
+    root = cluster.root_ca.rotation.certificate or cluster.root_ca.certificate
+    return issued_by(certificate, x509.load_pem_x509_certificate(root))
+
+
+def is_due(cluster: Cluster, user: User, certificate: x509.Certificate, now: float) -> bool:
+    """After a third of its life, so that two thirds are left for a long absence; at once after a rotation."""
+    begin, end = (certificate.not_valid_before_utc + BACKDATE).timestamp(), certificate.not_valid_after_utc.timestamp()
+    if now >= begin + (end - begin) / 3:
+        return True
+    return key_digest(certificate) not in user.keys or not is_of_newest_root(cluster, certificate)
