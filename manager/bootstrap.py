@@ -14,6 +14,8 @@ from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.auth.unlock_keys import new_unlock_key
+from flota.specs.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, Pools, overlap, spare_range
+from flota.v1.address_ranges import Range, parsed
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id
 from flota.v1.local_pb2 import InitRequest
@@ -24,11 +26,11 @@ from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, OnLoss
 
 CLUSTER_NAME = "default"
 INGRESS_NETWORK = "ingress"
-DEFAULT_POOLS = ("10.0.0.0/8",)
-DEFAULT_SUBNET_LENGTH = 24
 DEFAULT_DATA_PATH_PORT = 4789
 # Docker's is 5 s; liveness costs flota no store write, so it can afford to notice a dead node sooner.
 DEFAULT_HEARTBEAT_SECONDS = 1
+# ingress and the default network
+_FIRST_NETWORKS = 2
 
 
 def first_identity(asked: CaConfig | None = None) -> tuple[IssuedIdentity, bytes]:
@@ -74,7 +76,7 @@ def create_cluster(
         id=cluster_id,
         spec=default_spec(init.spec),
         address_pools=_pools(init),
-        subnet_length=init.subnet_length or DEFAULT_SUBNET_LENGTH,
+        subnet_length=init.subnet_length or DEFAULT_LENGTH,
         data_path_port=init.data_path_port or DEFAULT_DATA_PATH_PORT,
         feature_level=LEVEL,
     )
@@ -97,7 +99,8 @@ def create_cluster(
     ingress.spec.ingress = True
     # Published ports answer by IPv6, too.
     ingress.spec.ipv6_enabled = True
-    ingress.spec.ipam.append(IpamConfig(subnet="10.0.0.0/24"))
+    if subnet := _ingress_subnet(Pools.of(cluster), parsed(init.address_ranges)):
+        ingress.spec.ipam.append(IpamConfig(subnet=str(subnet)))
 
     default = Network(id=new_id())
     default.spec.annotations.name = DEFAULT_NETWORK
@@ -111,7 +114,41 @@ def create_cluster(
 def _pools(init: InitRequest) -> list[str]:
     """Those that were asked for. There is IPv4 in any case."""
     asked = list(init.address_pools)
-    return asked if any(":" not in pool for pool in asked) else [*DEFAULT_POOLS, *asked]
+    if any(":" not in pool for pool in asked):
+        return asked
+    ranges, length = parsed(init.address_ranges), init.subnet_length or DEFAULT_LENGTH
+    if Pools(tuple(parsed(DEFAULT_POOLS)), length).have_room(_FIRST_NETWORKS, ranges) or not overlap(
+        parsed(DEFAULT_POOLS), ranges
+    ):
+        return [*DEFAULT_POOLS, *asked]
+    # A company's VPN routes all of 10.0.0.0/8, say.
+    spare = spare_range(ranges, min(16, length - 2))
+    return [*([str(spare)] if spare else DEFAULT_POOLS), *asked]
+
+
+def _ingress_subnet(pools: Pools, ranges: list[Range]) -> Range | None:
+    """The subnet that the ingress network asks for; None leaves the choice to the allocator."""
+    if pools.contain(INGRESS_SUBNET) and not overlap([INGRESS_SUBNET], ranges):
+        return INGRESS_SUBNET
+    if pools.have_room(_FIRST_NETWORKS + 1, ranges):
+        return None
+    # A pool this small is left to the other networks.
+    return spare_range([*ranges, *pools.ranges], INGRESS_SUBNET.prefixlen)
+
+
+def pool_warnings(init: InitRequest) -> list[str]:
+    """What to tell a user whose pools have no room beside the first node's addresses and routes."""
+    pools, ranges = (
+        Pools(tuple(parsed(_pools(init))), init.subnet_length or DEFAULT_LENGTH),
+        parsed(init.address_ranges),
+    )
+    found = overlap(pools.of_version(4), ranges)
+    if found is None or pools.have_room(1, ranges):
+        return []
+    return [
+        f"the address pool {found[0]} collides with {found[1]}, an address or route of this node: tasks cannot reach "
+        f"machines there. To mend it: flota swarm update --default-addr-pool {spare_range(ranges) or 'SUBNET'}"
+    ]
 
 
 def _first_node(init: InitRequest, node_id: str, hostname: str, certificate_pem: bytes) -> Node:
@@ -119,6 +156,8 @@ def _first_node(init: InitRequest, node_id: str, hostname: str, certificate_pem:
     node.spec.desired_role = NodeRole.NODE_ROLE_MANAGER
     node.spec.availability = init.availability
     node.description.hostname = hostname
+    # The first networks get their subnets before the worker has described the node.
+    node.description.address_ranges.extend(init.address_ranges)
     node.certificate.CopyFrom(
         Certificate(role=node.role, state=Certificate.STATE_ISSUED, certificate_chain=certificate_pem)
     )

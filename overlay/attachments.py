@@ -26,6 +26,7 @@ from flota.overlay.kernel import namespaces, netlink
 from flota.overlay.kernel.links import address_on, default_route, link_up, prefix_route, way_back, way_back_rule
 from flota.overlay.kernel.spare_namespaces import SpareNamespaces, equip
 from flota.overlay.lan import Lan, lan_of
+from flota.overlay.vxlan.renumbering import follow_in_task
 from flota.overlay.vxlan.segment import Segment
 from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, other_subnets, versions
 from flota.v1.mac_addresses import mac_of
@@ -205,13 +206,11 @@ def rewire(
 
 
 def widen(task: Task, network: Network, run_directory: Path, underlay: Underlay) -> None:
-    """Lead the task's packets to all subnets of a network that it is on. Raises KernelRefused, OSError."""
+    """Route the task's packets by the present subnets of a network that it is on. Raises KernelRefused, OSError."""
     given = [address for one in task.networks if one.network_id == network.id for address in one.addresses]
-    others = other_subnets(network, [interface("task.networks.addresses", address) for address in given])
+    addresses = [interface("task.networks.addresses", address) for address in given]
     with namespaces.entered(task_namespace(run_directory, task.id), underlay.home), netlink.RouteSocket() as routes:
-        holders = routes.holders()
-        # (A node without IPv6 has left out the addresses of that version.)
-        routes.send(prefix_route(holders[source], subnet, source) for subnet, source in others if source in holders)
+        follow_in_task(routes, network, addresses)
 
 
 def reopen(task_id: str, run_directory: Path, underlay: Underlay) -> Sockets:

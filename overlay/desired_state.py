@@ -78,7 +78,8 @@ class DesiredState:
             state = self._states[network_id] = NetworkState(viewpoint)
         elif network_id in self._current:
             return state
-        state.follow(*self.model.by_id(network_id))
+        network = self.model.networks.get(network_id)
+        state.follow(*self.model.by_id(network_id), network.retired.virtual_ips if network is not None else None)
         self._current.add(network_id)
         return state
 

@@ -34,6 +34,7 @@ from flota.overlay.firewall import rules as firewall
 from flota.overlay.ingress.loader import Publisher, in_use
 from flota.overlay.ingress.proxies import Proxies
 from flota.overlay.kernel import libnftables, namespaces, sockets
+from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.kernel.own_addresses import interface_of
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
 from flota.overlay.kernel_repair import KernelRepair
@@ -243,6 +244,14 @@ class Network:
         """Where this node's servers for other nodes listen: its endpoint's address, or any behind a 1:1 NAT."""
         return self._underlay.source
 
+    def occupied(self) -> list[str]:
+        """What a new network of this node alone keeps clear of: this node's addresses and routes, and the swarm's
+        networks and nodes as far as they are known here. Blocks for a few milliseconds.
+        """
+        shared = [network for network in self._model.networks.values() if network.id not in self._model.local]
+        nodes = {peer.vtep for network in shared for peer in self._model.peers(network.id)}
+        return [*read_ranges(), *nodes, *(config.subnet for network in shared for config in network.ipam)]
+
     def attached(self) -> list[Task]:
         """What is remembered of tasks that have a namespace: their networks and addresses."""
         return list(self._tasks.values())
@@ -277,7 +286,10 @@ class Network:
                 kept, sockets = await self._build(task)
                 # Rounds leave out networks and tasks that are not in use yet, and only they publish ports.
                 needs_round = (
-                    revision != self._model.revision or task.endpoint.ports or not networks <= self._wanted.in_use()
+                    revision != self._model.revision
+                    or task.endpoint.ports
+                    or not networks <= self._wanted.in_use()
+                    or any(self._model.networks[one].retired.subnets for one in networks)
                 )
                 self._serve(kept, sockets)
                 if task.id in self.probes.unready:

@@ -23,6 +23,7 @@ class NetworkState:
         self.sticky: set[str] = set()
         self._peers: dict[str, NetworkPeer] = {}
         self._services: dict[str, NetworkService] = {}
+        self._former: dict[str, str] = {}
         self._addresses: Counter[str] = Counter()
         # By service: its ready peers, and its part of `balance`.
         self._ready: dict[str, dict[str, NetworkPeer]] = {}
@@ -33,9 +34,17 @@ class NetworkState:
         """Those of all peers, without prefix length."""
         return self._addresses.keys()
 
-    def follow(self, peers: Mapping[str, NetworkPeer], services: Mapping[str, NetworkService]) -> None:
-        """Take over the network's present peers and services, by their ids."""
+    def follow(
+        self,
+        peers: Mapping[str, NetworkPeer],
+        services: Mapping[str, NetworkService],
+        former: Mapping[str, str] | None = None,
+    ) -> None:
+        """Take over the network's present peers and services, by their ids; `former`: RetiredSubnets.virtual_ips."""
         stale = _changed(self._services, services)
+        if self._former != (now := dict(former or {})):
+            stale |= {*self._former.values(), *now.values()}
+            self._former = now
         if stale:
             self._services = dict(services)
             self.sticky = balance.sticky_addresses(services.values())
@@ -76,6 +85,12 @@ class NetworkState:
             else:
                 self._balances[service_id] = balance.wanted([service], ready.values(), self.viewpoint.node_id)
         self.balance = {address: behind for one in self._services for address, behind in self._balances[one].items()}
+        for address, service_id in self._former.items():
+            present = self._services[service_id].virtual_ip.partition("/")[0] if service_id in self._services else ""
+            if present in self.balance:
+                self.balance[address] = self.balance[present]
+                if present in self.sticky:
+                    self.sticky = self.sticky | {address}
 
 
 def _changed(old: Mapping[str, object], new: Mapping[str, object]) -> set[str]:

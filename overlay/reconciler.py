@@ -175,10 +175,11 @@ class Reconciler:
     async def _program_network(self, network_id: str) -> set[str]:
         """Forwarding entries and subnets of one network; returns it if the kernel refused."""
         try:
-            await self._kernel.call(self._segments.program, network_id, self._wanted.forwarding(network_id))
+            # Subnets first: the kernel refuses a route through a node whose address a former gateway still has.
             network = self._wanted.model.networks.get(network_id)
-            if network is not None and len(network.ipam) > 1:
+            if network is not None and (len(network.ipam) > 1 or network.renumbering):
                 await self._kernel.call(self._segments.widen, network, self._wanted.tasks_on(network_id))
+            await self._kernel.call(self._segments.program, network_id, self._wanted.forwarding(network_id))
         except (OverlayError, OSError) as error:
             self._refused(f"network {network_id}", error)
             return {network_id}

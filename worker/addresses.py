@@ -18,6 +18,7 @@ from flota.base.background import TaskGroup
 from flota.overlay.errors import KernelRefused
 from flota.overlay.ingress import floating_addresses as kernel
 from flota.overlay.ingress.announcements import announce
+from flota.overlay.kernel.node_ranges import read_ranges
 from flota.rpc.auth.identity import Identity
 from flota.rpc.calls import reply
 from flota.rpc.channels import node_channel
@@ -72,6 +73,7 @@ class AddressHolder:
     def __init__(self, identity: Identity, changed: Callable[[], None]) -> None:
         """`changed`: this node is in other subnets now."""
         self.subnets: list[str] = []
+        self.ranges: list[str] = []
         self._identity = identity
         self._changed = changed
         self._leases = Leases()
@@ -93,11 +95,12 @@ class AddressHolder:
         self._news.set()
 
     async def look(self) -> bool:
-        """See which subnets this node is in; whether they are others than before."""
-        before = self.subnets
+        """See which subnets this node is in, and has routes to; whether they are others than before."""
+        before = self.subnets, self.ranges
         with suppress(OSError, KernelRefused):
             self.subnets = await asyncio.to_thread(kernel.subnets)
-        return self.subnets != before
+        self.ranges = await asyncio.to_thread(read_ranges)
+        return (self.subnets, self.ranges) != before
 
     async def run(self) -> None:
         """Runs until cancelled; then this node holds none."""

@@ -177,6 +177,7 @@ class Enrolment:
             self._door.silent_ports,
             _network_devices(),
             door_faults=self._door.faults,
+            address_ranges=self._addresses.ranges,
         )
 
     def _is_outdated(self) -> bool:

@@ -170,7 +170,7 @@ class Worker:
         self._history = History()
         self._secret_files = SecretFiles()
         self._attachments = NetworkAttachments(self._attach_network, self._report)
-        self._bridges = Bridges(state / "networks", self._network, self._attachments)
+        self._bridges = Bridges(state / "networks", self._network, self._attachments, self._network.occupied)
         self._journal = Journal(state / "worker" / "journal")
         parts = TaskDependencies(
             self._images, self._runtime, self._bridges, self._secret_files, self._node, self._credentials

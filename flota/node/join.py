@@ -1,7 +1,6 @@
 """Creates a cluster, or joins one with a token. Both are atomic: after a failure nothing is left."""
 
 import asyncio
-import ipaddress
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
@@ -11,16 +10,16 @@ import structlog
 
 from flota.base.background import TaskGroup, to_the_end
 from flota.base.port_holders import holder
-from flota.manager.allocator.networks import IPV6_LENGTH
-from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, DEFAULT_SUBNET_LENGTH, first_identity
+from flota.manager.bootstrap import DEFAULT_DATA_PATH_PORT, first_identity, pool_warnings
 from flota.manager.ca.external_root import given_root
 from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
-from flota.manager.operations.rules import check_cluster_spec
+from flota.manager.operations.rules import check_cluster_spec, check_pools
 from flota.node import addresses
 from flota.node import record as records
 from flota.node.child_config import BootstrapOptions
 from flota.node.forced_settings import apply_settings
 from flota.node.node import Node
+from flota.overlay.kernel.node_ranges import read_ranges
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import (
     DeadlineExceeded,
@@ -29,6 +28,7 @@ from flota.rpc.errors import (
     InvalidArgument,
     error_from,
 )
+from flota.v1.address_ranges import reported
 from flota.v1.ca_pb2 import WithdrawNodeRequest
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.control_pb2 import GetJoinTokensRequest, GetUnlockKeyRequest
@@ -62,6 +62,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         record.data_path_port = port
         record.managers.add(node_id=issued.node_id, address=record.advertise_address)
         node.record = record
+        request.address_ranges[:] = await _address_ranges(record)
         node.bootstrap = BootstrapOptions(request, root_key)
         # In this order: a worker that comes too early backs off for longer than both take.
         await node.manager.start(node.manager_config)
@@ -69,6 +70,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         if request.spec.encryption.auto_lock_managers:
             await node.until_keys_locked()
         answer = await join_instructions(node)
+        answer.warnings.extend(pool_warnings(request))
         await node.save_record()
         node.bootstrap = None
     _log.info("initialized a swarm", node_id=answer.node_id, address=answer.address)
@@ -96,13 +98,18 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         node.begin(node.manager.discard_spare())
     role = NodeRole.Name(issued.role).removeprefix("NODE_ROLE_").lower()
     _log.info("joined a swarm", node_id=issued.node_id, role=role, address=record.advertise_address)
-    return JoinResponse(node_id=issued.node_id, role=issued.role)
+    return JoinResponse(node_id=issued.node_id, role=issued.role, warnings=issued.warnings)
+
+
+async def _address_ranges(record: NodeRecord) -> list[str]:
+    """This machine's, and its advertised address, which no interface has behind NAT."""
+    return reported([*await asyncio.to_thread(read_ranges), record.data_path_address])
 
 
 async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> IssuedIdentity:
     """Get a certificate, which makes us a node of the cluster, and keep it. Raises a FlotaError."""
     managers = [peer.address for peer in record.managers]
-    issued = await request_certificate(request.token, managers, request.availability)
+    issued = await request_certificate(request.token, managers, request.availability, await _address_ranges(record))
     record.data_path_port = issued.data_path_port
     # Before our manager can become a voter: if it forgot its membership in a power failure, the quorum would miss it.
     storing = asyncio.create_task(asyncio.to_thread(records.store_joining, node.paths.record, record))
@@ -186,25 +193,10 @@ def check_init(request: InitRequest) -> None:
     if (ca := request.spec.ca).signing_certificate or ca.signing_key:
         given_root(ca.signing_certificate, ca.signing_key, datetime.now(UTC))
     _check_availability(request.availability)
-    port, length = request.data_path_port, request.subnet_length
+    port = request.data_path_port
     if port and not 1024 <= port <= 49151:
         raise InvalidArgument.of("data path port", port, "1024 to 49151 is allowed, or 0 for 4789")
-    if length and not 8 <= length <= 29:
-        raise InvalidArgument.of("subnet length", length, "8 to 29 is allowed, or 0 for 24")
-    pools: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
-    for text in request.address_pools:
-        try:
-            pool = ipaddress.ip_network(text)
-        except ValueError:
-            allowed = "a network such as 10.20.0.0/16 or fd00:20::/48 is needed"
-            raise InvalidArgument.of("address pool", text, allowed) from None
-        longest = (length or DEFAULT_SUBNET_LENGTH) if pool.version == 4 else IPV6_LENGTH
-        if pool.prefixlen > longest:
-            raise InvalidArgument.of("address pool", text, f"it is smaller than one subnet of /{longest}")
-        overlap = next((other for other in pools if other.overlaps(pool)), None)
-        if overlap is not None:
-            raise InvalidArgument.of("address pool", text, f"it overlaps the pool {overlap}")
-        pools.append(pool)
+    check_pools(request.address_pools, request.subnet_length)
 
 
 def _check_availability(availability: int) -> None:

@@ -68,6 +68,9 @@ class Allocator(WatchLoop):
                         self._allocation.release_network(network.id)
                     else:
                         self._dirty[network.id] = "network"
+                        if isinstance(event.old, Network) and event.old.renumbering != network.renumbering:
+                            # They need virtual addresses in the new subnet.
+                            self._dirty |= {one.id: "service" for one in self._store.services.by("network", network.id)}
                     self._unblock()
                 case Node() as node:
                     # Tasks on that node no longer reserve their addresses.
@@ -76,8 +79,10 @@ class Allocator(WatchLoop):
                 case Cluster() if event.kind == StoreAction.KIND_CREATE:
                     # Only now are the address pools known.
                     do_at_once(self._begin())
-                case Cluster():
-                    # With another feature level networks may grow.
+                case Cluster() as cluster:
+                    if not isinstance(event.old, Cluster) or event.old.renumbering != cluster.renumbering:
+                        self._dirty |= dict.fromkeys(cluster.renumbering.network_ids, "network")
+                    # With another feature level, or other pools, networks may grow.
                     self._unblock()
                 case _:
                     pass
@@ -88,10 +93,18 @@ class Allocator(WatchLoop):
             self._blocked.pop(task.id, None)
             if self._allocation.release_task(task.id):
                 self._unblock()
+            self._note_retired(task)
         elif task.status.state == TaskState.TASK_STATE_NEW and task.id not in self._blocked:
             self._dirty[task.id] = "task"
             # It may be in a slot that has no addresses yet.
             self._dirty.setdefault(task.service_id, "service")
+
+    def _note_retired(self, ended: Task) -> None:
+        """The task may have had an address in a retired subnet."""
+        for attachment in ended.networks:
+            network = self._store.networks.get(attachment.network_id)
+            if network is not None and network.retired.subnets:
+                self._dirty[network.id] = "network"
 
     # For tasks that are about to be created.
 
@@ -119,6 +132,7 @@ class Allocator(WatchLoop):
         """Take its addresses back if it was not created."""
         if self._store.tasks.get(new.id) is None and self._allocation.release_task(new.id):
             self._unblock()
+            self._note_retired(new)
 
     def _unblock(self) -> None:
         self._dirty |= self._blocked

@@ -2,8 +2,9 @@
 
 In memory; rebuilt from the store when a manager becomes leader. It allocates, and writes nothing. Defaults: pools of
 the cluster cut in subnets of its length (IPv6: /64), 10.0.0.0/24 left to the ingress network (as SwarmKit's allocator
-does). Without a pool of IPv6 its subnets are unique local. VNIs are from the upper half: a machine has each one once
-for a UDP port, and Docker's swarm, which may run on the same machines, counts from 4096.
+does), and clear of the nodes' addresses and routes. Without a pool of IPv6 its subnets are unique local. VNIs are from
+the upper half: a machine has each one once for a UDP port,
+and Docker's swarm, which may run on the same machines, counts from 4096.
 
 A network whose IPv4 subnets were chosen here gets another one when its addresses are used up (moby#37338, moby#43052).
 """
@@ -11,19 +12,16 @@ A network whose IPv4 subnets were chosen here gets another one when its addresse
 import hashlib
 import ipaddress
 from collections.abc import Iterable
-from contextlib import suppress
 
 from flota.manager.allocator.addresses import Exhausted, Numbers, Subnet, Taken
+from flota.specs.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools, is_chosen
+from flota.v1.address_ranges import first_free, parsed
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network
 from flota.v1.types_pb2 import IpamConfig
 
 FIRST_VNI = 1 << 23
 LAST_VNI = (1 << 24) - 1
-DEFAULT_POOLS = ("10.0.0.0/8",)
-DEFAULT_LENGTH = 24
-IPV6_LENGTH = 64
-INGRESS_SUBNET = ipaddress.IPv4Network("10.0.0.0/24")
 # IPv4 addresses up to which a network grows, and the feature level that it needs: workers of the first release give
 # running tasks no way to another subnet.
 LARGEST = 1 << 16
@@ -47,16 +45,22 @@ class Networks:
     """Which subnets, identifiers and addresses are in use."""
 
     def __init__(self, pools: Iterable[str] = DEFAULT_POOLS, length: int = DEFAULT_LENGTH) -> None:
-        parsed = list(map(ipaddress.ip_network, pools))
-        self._pools = {version: [pool for pool in parsed if pool.version == version] for version in (4, 6)}
-        self._lengths = {4: length, 6: IPV6_LENGTH}
+        self.choose_from(Pools(tuple(map(ipaddress.ip_network, pools)), length), ())
         self._vnis = Numbers(FIRST_VNI, LAST_VNI, "VXLAN identifier")
         self._subnets: dict[str, list[Subnet]] = {}
         # What networks are about to get beside it: no address is given there before that is committed.
         self._coming: dict[str, _Network] = {}
+        # Of networks that were ever renumbered.
+        self._retired: dict[str, list[_Network]] = {}
         self._vni_of: dict[str, int] = {}
         # Those in which services have no virtual addresses.
         self._lans: set[str] = set()
+
+    def choose_from(self, pools: Pools, avoided: Iterable[_Network]) -> None:
+        """Take further subnets from these pools; `avoided` are the nodes' addresses and routes."""
+        self._pools = {version: pools.of_version(version) for version in (4, 6)}
+        self._lengths = {4: pools.length, 6: IPV6_LENGTH}
+        self._avoided = list(avoided)
 
     def __contains__(self, network_id: str) -> bool:
         return network_id in self._subnets
@@ -72,8 +76,9 @@ class Networks:
             return
         if network.id in self._subnets:
             self._coming.pop(network.id, None)
-            known = {str(subnet.network) for subnet in self._subnets[network.id]}
-            self._subnets[network.id] += [one for one in _subnets(network) if str(one.network) not in known]
+            known = {subnet.network: subnet for subnet in self._subnets[network.id]}
+            self._subnets[network.id] = [known.get(one.network, one) for one in _subnets(network)]
+            self._note_retired(network)
             return
         # Networks of older clusters keep what they were given, from 4096 on.
         if network.vni >= FIRST_VNI:
@@ -115,6 +120,30 @@ class Networks:
         self._coming[network.id] = subnet
         return grown
 
+    def renumber(self, network: Network, asked: str = "") -> Network:
+        """A copy whose IPv4 subnets are retired, with the subnet `asked` or one from the pools in their place.
+
+        The subnet counts once `restore` is told of it. Raises Exhausted, Taken.
+        """
+        subnet = self._checked(asked) if asked else self._next_subnet(4)
+        moved = Network()
+        moved.CopyFrom(network)
+        del moved.ipam[:], moved.spec.ipam[:]
+        moved.ipam.add(subnet=str(subnet), gateway=str(subnet.network_address + 1))
+        moved.ipam.extend(one for one in network.ipam if ":" in one.subnet)
+        if asked:
+            moved.spec.ipam.add(subnet=str(subnet))
+        moved.spec.ipam.extend(one for one in network.spec.ipam if ":" in one.subnet)
+        moved.retired.subnets.extend(one.subnet for one in network.ipam if ":" not in one.subnet)
+        self._coming[network.id] = subnet
+        return moved
+
+    def is_retired(self, network_id: str, address: str) -> bool:
+        """Whether an address (with or without prefix length) is from before the network was renumbered."""
+        if network_id not in self._retired:
+            return False
+        return not any(ipaddress.ip_interface(address).ip in one.network for one in self._subnets[network_id])
+
     def is_growing(self, network_id: str) -> bool:
         """Whether what `grow` gave is not there yet."""
         return network_id in self._coming
@@ -127,6 +156,7 @@ class Networks:
         """The network is gone (or what was given to it was not committed)."""
         self._coming.pop(network_id, None)
         self._subnets.pop(network_id, None)
+        self._retired.pop(network_id, None)
         self._lans.discard(network_id)
         vni = self._vni_of.pop(network_id, None)
         if vni is not None:
@@ -181,14 +211,19 @@ class Networks:
 
     def _keep(self, network: Network) -> None:
         self._subnets[network.id] = _subnets(network)
+        self._note_retired(network)
         if is_in_lan(network.spec):
             self._lans.add(network.id)
         else:
             self._vni_of[network.id] = network.vni
 
+    def _note_retired(self, network: Network) -> None:
+        if network.renumbering:
+            self._retired[network.id] = parsed(network.retired.subnets)
+
     def _used(self) -> list[_Network]:
         known = [subnet.network for subnets in self._subnets.values() for subnet in subnets]
-        return [*known, *self._coming.values()]
+        return [*known, *self._coming.values(), *(one for some in self._retired.values() for one in some)]
 
     def _checked(self, subnet: str) -> _Network:
         asked = ipaddress.ip_network(subnet)
@@ -209,21 +244,24 @@ class Networks:
     def _next_subnet_of(self, length: int) -> _Network:
         """An IPv4 subnet of this length, or else of the shortest that is free, up to the usual one."""
         for shorter in range(length, self._lengths[4]):
-            with suppress(Exhausted):
-                return self._next_subnet(4, shorter)
+            subnet = first_free(self._pools[4], shorter, (*self._used(), INGRESS_SUBNET, *self._avoided))
+            if subnet is not None:
+                return subnet
         return self._next_subnet(4, max(length, self._lengths[4]))
 
     def _next_subnet(self, version: int, length: int = 0) -> _Network:
         length, pools = length or self._lengths[version], self._pools[version]
-        used = [net for net in (*self._used(), INGRESS_SUBNET) if net.version == version]
-        taken = {net for net in used if net.prefixlen == length}
-        others = [net for net in used if net.prefixlen != length]
-        for pool in pools:
-            if pool.prefixlen > length:
-                continue
-            for subnet in pool.subnets(new_prefix=length):
-                if subnet not in taken and not any(subnet.overlaps(other) for other in others):
-                    return subnet
+        used = [*self._used(), INGRESS_SUBNET]
+        # One node with a route to a whole pool must not stop every deploy: `doctor` then asks for another pool.
+        narrow = [
+            one
+            for one in self._avoided
+            if not any(one.overlaps(pool) and one.prefixlen <= pool.prefixlen for pool in pools)
+        ]
+        for avoided in (self._avoided, narrow, []):
+            subnet = first_free(pools, length, (*used, *avoided))
+            if subnet is not None:
+                return subnet
         raise Exhausted(f"no free subnet of length /{length} in {', '.join(map(str, pools))}")
 
 
@@ -236,11 +274,7 @@ def _subnets(network: Network) -> list[Subnet]:
 
 def may_grow(network: Network, cluster: Cluster | None) -> bool:
     """Whether it gets further IPv4 subnets when it is full: no one asked for those it has, or for a part of them."""
-    if cluster is None or cluster.feature_level < _SINCE:
-        return False
-    asked = [one for one in network.spec.ipam if ":" not in one.subnet]
-    is_first_ingress = network.spec.ingress and [one.subnet for one in asked] == [str(INGRESS_SUBNET)]
-    return not is_in_lan(network.spec) and (is_first_ingress or not any(one.subnet or one.range for one in asked))
+    return cluster is not None and cluster.feature_level >= _SINCE and is_chosen(network)
 
 
 def _asked(network: Network) -> list[IpamConfig]:

@@ -3,8 +3,8 @@
 A service asks for them network by network: with the option `stable-address` of its attachment every slot keeps the
 address it was first given, with a fixed address (one replica only) that one. They are in the service object
 (`slot_addresses`), so they outlive every task, a scaling down and the leader; they are released when the service is
-removed, or no longer asks for them. One address cannot be at two places: a task has to wait until its predecessor has
-ended, or its predecessor's node is down.
+removed, no longer asks for them, or their network is renumbered. One address cannot be at two places: a task has to
+wait until its predecessor has ended, or its predecessor's node is down.
 """
 
 from collections.abc import Iterable, Iterator
@@ -40,13 +40,13 @@ class KeptAddresses:
     def is_current(self, service: Service) -> bool:
         """Whether the service has what it asks for, and nothing else."""
         has = {(one.slot, one.network_id): list(one.addresses) for one in service.slot_addresses}
-        return not self._missing(service, has) and not _surplus(service, has)
+        return not self._missing(service, has) and not self._surplus(service, has)
 
     def allocate(self, service: Service) -> list[SlotAddresses]:
         """What the service is to have. Raises Exhausted, Taken; then nothing has changed."""
         kept = dict(self._services.get(service.id, {}))
         given: list[tuple[str, list[str]]] = []
-        surplus = {place: kept.pop(place) for place in _surplus(service, kept)}
+        surplus = {place: kept.pop(place) for place in self._surplus(service, kept)}
         try:
             for (slot, network_id), asked in self._missing(service, kept).items():
                 addresses = self._networks.give(network_id, asked)
@@ -125,22 +125,23 @@ class KeptAddresses:
             if (slot, attachment.target) not in has
         }
 
+    def _surplus(self, service: Service, has: dict[Place, list[str]]) -> list[Place]:
+        """Places whose addresses the service asks for no longer, or asks for others, or whose subnet is retired."""
+        asked = {attachment.target: _bare(attachment.addresses) for attachment in _keeping(service)}
+        return [
+            (slot, network_id)
+            for (slot, network_id), addresses in has.items()
+            if network_id not in asked
+            or not asked[network_id] <= _bare(addresses)
+            or any(self._networks.is_retired(network_id, address) for address in addresses)
+        ]
+
     def _slots_in_use(self, service: Service) -> Iterator[int]:
         return (task.slot for task in self._tables.tasks.by("service", service.id) if task.slot and is_replica(task))
 
 
 def _keeping(service: Service) -> Iterable[NetworkAttachmentConfig]:
     return (attachment for attachment in service.spec.task.networks if keeps_address(attachment))
-
-
-def _surplus(service: Service, has: dict[Place, list[str]]) -> list[Place]:
-    """Places whose addresses the service asks for no longer, or asks for others."""
-    asked = {attachment.target: _bare(attachment.addresses) for attachment in _keeping(service)}
-    return [
-        (slot, network_id)
-        for (slot, network_id), addresses in has.items()
-        if network_id not in asked or not asked[network_id] <= _bare(addresses)
-    ]
 
 
 def _bare(addresses: Iterable[str]) -> set[str]:

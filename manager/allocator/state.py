@@ -7,12 +7,15 @@ nothing. When such a copy could not be committed, `reload` brings the memory bac
 from collections.abc import Iterator
 
 from flota.manager.allocator.addresses import Taken
-from flota.manager.allocator.networks import DEFAULT_LENGTH, DEFAULT_POOLS, Networks, may_grow, version_of
+from flota.manager.allocator.networks import Networks, may_grow, version_of
 from flota.manager.allocator.ports import Ports
+from flota.manager.allocator.retired import with_retired_in_use
 from flota.manager.allocator.slots import KeptAddresses
 from flota.manager.clock import timestamp
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import ReadTables
+from flota.specs.subnets import Pools, awaits_renumbering
+from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.specs_pb2 import TaskSpec
@@ -38,11 +41,8 @@ class Allocation:
 
     def __init__(self, tables: ReadTables) -> None:
         """Tasks keep what they have once `begin` has been gone through."""
-        cluster = next(iter(tables.clusters), None)
-        pools = (cluster.address_pools if cluster is not None else ()) or DEFAULT_POOLS
-        length = (cluster.subnet_length if cluster is not None else 0) or DEFAULT_LENGTH
         self._tables = tables
-        self._networks = Networks(pools, length)
+        self._networks = Networks()
         self._ports = Ports()
         self._kept = KeptAddresses(tables, self._networks)
         self._services: dict[str, Addresses] = {}
@@ -65,16 +65,42 @@ class Allocation:
     # Networks.
 
     def allocate_network(self, network: Network) -> Network | None:
-        """A copy with subnets and VNI, or None if it has them. Raises Exhausted, Taken."""
-        if network.id in self._networks or Networks.is_allocated(network):
-            self._networks.restore(network)
-            return None
-        return self._networks.allocate(network)
+        """A copy with the subnets and the VNI that it is to have, or None if it has them. Raises Exhausted, Taken."""
+        if network.id not in self._networks and not Networks.is_allocated(network):
+            return self._choosing().allocate(network)
+        self._networks.restore(network)
+        cluster = next(iter(self._tables.clusters), None)
+        changed = network
+        if cluster is not None and awaits_renumbering(network, cluster):
+            asked = cluster.renumbering.ingress_subnet if network.spec.ingress else ""
+            changed = self._choosing().renumber(network, asked)
+            changed.renumbering = cluster.renumbering.number
+        if changed.retired.subnets:
+            # Until the move is committed, the former subnets still give addresses.
+            is_final = changed is network
+            changed = with_retired_in_use(changed, self._task_addresses(network.id), self._tables, is_final=is_final)
+        return changed if changed != network else None
+
+    def _choosing(self) -> Networks:
+        """The networks, told of the present pools and of the nodes' addresses and routes."""
+        avoided = {one for node in self._tables.nodes for one in ranges_of(node)}
+        self._networks.choose_from(Pools.of(next(iter(self._tables.clusters), None)), avoided)
+        return self._networks
+
+    def _task_addresses(self, network_id: str) -> Iterator[str]:
+        """Those of tasks on a network that have not ended, also of tasks that are not stored yet."""
+        for addresses in self._tasks.values():
+            yield from (address for place, given in addresses if place == network_id for address in given)
+        for task in self._tables.tasks.by("network", network_id):
+            if not is_terminal(task):
+                yield from (
+                    address for one in task.networks if one.network_id == network_id for address in one.addresses
+                )
 
     def grow_network(self, network_id: str) -> Network | None:
         """A copy of a full network with one more subnet; None if it may have no more. Raises Exhausted."""
         network, cluster = self._tables.networks.get(network_id), next(iter(self._tables.clusters), None)
-        return self._networks.grow(network) if network is not None and may_grow(network, cluster) else None
+        return self._choosing().grow(network) if network is not None and may_grow(network, cluster) else None
 
     def is_growing(self, network_id: str) -> bool:
         """Whether it will have a new subnet in a moment: its first one, or another."""
@@ -112,7 +138,7 @@ class Allocation:
     def _endpoint(self, service: Service) -> Endpoint:
         """The endpoint that the service asks for, with what it had of it. Raises Exhausted, Taken."""
         spec = service.spec.endpoint
-        wanted, had = self._wanted(service), _virtual_addresses(service)
+        wanted, had = self._wanted(service), self._virtual_addresses(service)
         endpoint = Endpoint(spec=spec)
         endpoint.ports.extend(self._ports.assign(service.id, spec.ports, service.endpoint.ports))
         new: dict[_Place, str] = {}
@@ -232,7 +258,15 @@ class Allocation:
         """Whether the service's endpoint is what its spec asks for."""
         if not service.HasField("endpoint") or service.endpoint.spec != service.spec.endpoint:
             return False
-        return _virtual_addresses(service).keys() == set(self._wanted(service))
+        return self._virtual_addresses(service).keys() == set(self._wanted(service))
+
+    def _virtual_addresses(self, service: Service) -> dict[_Place, str]:
+        """Those that it was given and can keep."""
+        return {
+            (vip.network_id, version_of(vip.address)): vip.address
+            for vip in service.endpoint.virtual_ips
+            if not self._networks.is_retired(vip.network_id, vip.address)
+        }
 
     def _ingress_of(self, task: Task, *, routed: bool) -> str | None:
         """The ingress network if the task is reached through it, else None. Raises NotYet.
@@ -297,8 +331,3 @@ def _virtual_networks(service: Service) -> list[str]:
         return []
     targets = (attachment.target for attachment in service.spec.task.networks)
     return list(dict.fromkeys(target for target in targets if target not in PREDEFINED))
-
-
-def _virtual_addresses(service: Service) -> dict[_Place, str]:
-    """What it was given."""
-    return {(vip.network_id, version_of(vip.address)): vip.address for vip in service.endpoint.virtual_ips}

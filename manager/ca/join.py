@@ -51,6 +51,8 @@ class IssuedIdentity:
     root_pem: bytes
     # UDP port of the cluster's networks; 0 for the first node, which decides it.
     data_path_port: int = 0
+    # For the user who joins the node.
+    warnings: tuple[str, ...] = ()
 
 
 def with_port(address: str) -> str:
@@ -121,6 +123,7 @@ async def request_certificate(
     token_text: str,
     addresses: Sequence[str],
     availability: "NodeAvailability.ValueType" = NodeAvailability.NODE_AVAILABILITY_ACTIVE,
+    address_ranges: Sequence[str] = (),
 ) -> IssuedIdentity:
     """Join: turn a token into an identity through the first manager that can be reached.
 
@@ -138,7 +141,7 @@ async def request_certificate(
             continue
         async with join_channel(root_pem, certificate_pem, key_pem, address) as channel:
             # It answered just now. A busy manager may hang up in the middle of a handshake: then connect again.
-            return await _issue(NodeCaStub(channel), root_pem, availability, patient=True)
+            return await _issue(NodeCaStub(channel), root_pem, availability, address_ranges, patient=True)
     raise failure
 
 
@@ -155,12 +158,17 @@ async def renew_certificate(identity: Identity, managers: Sequence[str]) -> Issu
 
 
 async def _issue(
-    stub: "NodeCaAsyncStub", root_pem: bytes, availability: "NodeAvailability.ValueType", *, patient: bool = False
+    stub: "NodeCaAsyncStub",
+    root_pem: bytes,
+    availability: "NodeAvailability.ValueType",
+    address_ranges: Sequence[str] = (),
+    *,
+    patient: bool = False,
 ) -> IssuedIdentity:
     request_pem, key_pem = create_request()
     try:
         answer: IssueNodeCertificateResponse = await stub.IssueNodeCertificate(
-            IssueNodeCertificateRequest(csr=request_pem, availability=availability),
+            IssueNodeCertificateRequest(csr=request_pem, availability=availability, address_ranges=address_ranges),
             timeout=_ISSUE_PATIENCE if patient else _PATIENCE,
             wait_for_ready=patient,
         )
@@ -174,4 +182,5 @@ async def _issue(
         key_pem=key_pem,
         root_pem=root_pem,
         data_path_port=answer.data_path_port,
+        warnings=tuple(answer.warnings),
     )

@@ -10,7 +10,9 @@ from flota.manager.clock import Clock, SystemClock, seconds, timestamp
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.subnets import warnings_for_node
 from flota.v1 import ca_pb2_grpc
+from flota.v1.address_ranges import MOST_RANGES, parsed
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import (
     IssueNodeCertificateRequest,
@@ -61,12 +63,14 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
             return node, cluster
 
         node, cluster = await self._store.update(issue)
+        ranges = parsed(request.address_ranges[:MOST_RANGES])
         return IssueNodeCertificateResponse(
             node_id=node.id,
             certificate=node.certificate,
             role=node.role,
             cluster_id=cluster.id,
             data_path_port=cluster.data_path_port,
+            warnings=warnings_for_node(ranges, cluster, list(self._store.networks), self._store.nodes) if joins else (),
         )
 
     async def WithdrawNode(self, request: WithdrawNodeRequest, context: Any) -> WithdrawNodeResponse:

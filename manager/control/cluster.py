@@ -14,6 +14,7 @@ from flota.manager.operations.operation import check_version
 from flota.manager.operations.registries import check_policy_known
 from flota.manager.operations.rules import check_cluster_spec
 from flota.manager.operations.signatures import check_required
+from flota.manager.operations.subnets import change_subnets
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
@@ -47,7 +48,12 @@ class ClusterCalls(ControlBase):
         """Another spec, new join tokens, another unlock key. Raises OutOfSequence, InvalidArgument, Unsupported."""
         if request.HasField("spec"):
             check_cluster_spec(request.spec)
-        elif not (request.rotate_worker_token or request.rotate_manager_token or request.rotate_unlock_key):
+        elif not (
+            request.HasField("subnets")
+            or request.rotate_worker_token
+            or request.rotate_manager_token
+            or request.rotate_unlock_key
+        ):
             raise InvalidArgument("the request has neither a cluster spec nor a token or key to rotate")
 
         now = datetime.datetime.fromtimestamp(self._clock.now(), datetime.UTC)
@@ -83,6 +89,8 @@ class ClusterCalls(ControlBase):
                 # Clients that do not know it leave it out.
                 changed.spec.volume_on_loss = request.spec.volume_on_loss or stored.spec.volume_on_loss
                 _rotate_root(changed, request.spec.ca, stored.spec.ca, now)
+            if request.HasField("subnets"):
+                change_subnets(tx, changed, request.subnets)
             tokens, root = changed.root_ca.join_tokens, changed.root_ca.certificate
             if request.rotate_worker_token:
                 tokens.worker = str(JoinToken.make(root))

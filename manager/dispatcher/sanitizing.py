@@ -12,6 +12,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.store.tables import Reader
+from flota.v1.address_ranges import MOST_RANGES, parsed
 from flota.v1.network_devices import MOST_DEVICES
 from flota.v1.node_addresses import MOST_KEYS, is_tunnel_key, node_address
 from flota.v1.objects_pb2 import Node, NodeDescription
@@ -67,6 +68,7 @@ def described(told: NodeDescription) -> NodeDescription:
     del result.tunnel_keys[:]
     result.tunnel_keys.extend(keys)
     del result.subnets[MOST_SUBNETS:]
+    result.address_ranges[:] = map(str, parsed(result.address_ranges[:MOST_RANGES]))
     if len(result.network_devices) > MOST_DEVICES:
         # A part of them would keep tasks away from a node that has their device.
         del result.network_devices[:]

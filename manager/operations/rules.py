@@ -5,6 +5,7 @@ from functools import wraps
 from typing import ParamSpec
 
 from flota.rpc.errors import InvalidArgument, Unsupported
+from flota.specs import subnets
 from flota.specs.errors import NotSupported, SpecError
 from flota.specs.rules import cluster, container, files, images, names, network, service
 
@@ -31,4 +32,5 @@ check_file_spec = _refusing(files.check_file_spec)
 check_files = _refusing(container.check_files)
 check_image = _refusing(images.check_image)
 check_network = _refusing(network.check_network)
+check_pools = _refusing(subnets.check_pools)
 check_service = _refusing(service.check_service)

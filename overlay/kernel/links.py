@@ -100,18 +100,6 @@ def address_on(index: int, address: str, name: str) -> Message:
     )
 
 
-def address_removal(index: int, address: str) -> Message:
-    """Take an address with a full-length prefix from an interface."""
-    return netlink.remove(
-        netlink.RTM_DELADDR,
-        f"removal of address {address}",
-        family=family(address),
-        index=index,
-        prefixlen=128 if ":" in address else 32,
-        attributes=[("IFA_LOCAL", address)],
-    )
-
-
 def default_route(index: int, gateway: str, *, table: int = _MAIN_TABLE, onlink: bool = False) -> Message:
     """The default route through `gateway` on the link behind `index`; `onlink`: no subnet of the link has it."""
     return netlink.replace(
@@ -128,7 +116,7 @@ def default_route(index: int, gateway: str, *, table: int = _MAIN_TABLE, onlink:
     )
 
 
-def prefix_route(index: int, prefix: str, source: str) -> Message:
+def prefix_route(index: int, prefix: str, source: str = "") -> Message:
     """The route to `prefix` through the link behind `index`, for packets that get the address `source`."""
     network, _, length = prefix.partition("/")
     return netlink.replace(
@@ -140,7 +128,34 @@ def prefix_route(index: int, prefix: str, source: str) -> Message:
         proto=_STATIC_ROUTE,
         scope=_LINK,
         type=_UNICAST,
-        attributes=[("RTA_DST", network), ("RTA_OIF", index), ("RTA_PREFSRC", source)],
+        attributes=[("RTA_DST", network), ("RTA_OIF", index), *([("RTA_PREFSRC", source)] if source else [])],
+    )
+
+
+def route_removal(index: int, prefix: str) -> Message:
+    """Of the route to `prefix` on the link behind `index`, whoever added it. Fine if there is none."""
+    network, _, length = prefix.partition("/")
+    return netlink.remove(
+        netlink.RTM_DELROUTE,
+        f"removal of the route to {prefix}",
+        family=family(network),
+        dst_len=int(length),
+        table=_MAIN_TABLE,
+        scope=_LINK,
+        attributes=[("RTA_DST", network), ("RTA_OIF", index)],
+    )
+
+
+def address_removal(index: int, address: str) -> Message:
+    """Take `address` (with prefix length, else a single one) off an interface. Fine if it is not there."""
+    plain = address.partition("/")[0]
+    return netlink.remove(
+        netlink.RTM_DELADDR,
+        f"removal of address {address}",
+        family=family(plain),
+        index=index,
+        prefixlen=interface("address", address).network.prefixlen,
+        attributes=[("IFA_ADDRESS", plain), ("IFA_LOCAL", plain)],
     )
 
 

@@ -25,10 +25,12 @@ from flota.overlay.kernel.rtnetlink import (
     RTM_DELADDR,
     RTM_DELLINK,
     RTM_DELNEIGH,
+    RTM_DELROUTE,
     RTM_DELRULE,
     RTM_GETADDR,
     RTM_GETLINK,
     RTM_GETNEIGH,
+    RTM_GETROUTE,
     RTM_GETRULE,
     RTM_NEWADDR,
     RTM_NEWLINK,
@@ -48,6 +50,7 @@ __all__ = [
     "CREATE",
     "RTM_DELADDR",
     "RTM_DELLINK",
+    "RTM_DELROUTE",
     "RTM_DELRULE",
     "RTM_NEWADDR",
     "RTM_NEWLINK",
@@ -262,6 +265,11 @@ class RouteSocket:
         """MTU (bytes) of the interface that has `address`, or None if none has."""
         index = self.holders().get(address)
         return next((link.mtu for link in self.interfaces().values() if link.index == index), None)
+
+    def routes(self, family: int) -> Iterator[Answer]:
+        """The routes of all tables. Until they are read to the end, the socket takes no other request."""
+        # A kernel without IPv6 answers with the routes of all families.
+        return (route for route in self._dump(RTM_GETROUTE, family) if route.fields["family"] == family)
 
     def marks(self) -> set[int]:
         """Marks that routing rules look for."""

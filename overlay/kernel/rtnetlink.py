@@ -19,7 +19,7 @@ NLM_F_REPLACE, NLM_F_EXCL, NLM_F_CREATE = 0x100, 0x200, 0x400
 
 RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK, RTM_SETLINK = 16, 17, 18, 19
 RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR = 20, 21, 22
-RTM_NEWROUTE = 24
+RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE = 24, 25, 26
 RTM_NEWNEIGH, RTM_DELNEIGH, RTM_GETNEIGH = 28, 29, 30
 RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE = 32, 33, 34
 
@@ -152,7 +152,10 @@ _KINDS: dict[int, _Kind] = {}
 for _numbers, _kind in [
     ((RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK, RTM_SETLINK), _Kind("=BxHiII", "family type index flags change", _LINK)),
     ((RTM_NEWADDR, RTM_DELADDR, RTM_GETADDR), _Kind("=BBBBI", "family prefixlen flags scope index", _ADDRESS)),
-    ((RTM_NEWROUTE,), _Kind("=BBBBBBBBI", "family dst_len src_len tos table proto scope type flags", _ROUTE)),
+    (
+        (RTM_NEWROUTE, RTM_DELROUTE, RTM_GETROUTE),
+        _Kind("=BBBBBBBBI", "family dst_len src_len tos table proto scope type flags", _ROUTE),
+    ),
     (
         (RTM_NEWRULE, RTM_DELRULE, RTM_GETRULE),
         _Kind("=BBBBBxxBI", "family dst_len src_len tos table action flags", _RULE),

@@ -56,6 +56,7 @@ from flota.overlay.kernel.rtnetlink import Attribute
 from flota.overlay.vxlan.entries import Entries
 from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.refitting import set_mtu
+from flota.overlay.vxlan.renumbering import prune_bridge, route_retired
 from flota.overlay.vxlan.underlay import SMALLEST_MTU_IPV6, Underlay, gateways, network_mtu, versions
 from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
@@ -341,6 +342,11 @@ class Segment:
             for gateway in gateways(network)
             if gateway.version in self._entries.versions
         )
+        route_retired(self._routes, bridge, network)
+
+    def prune_gateways(self, network: Network) -> None:
+        """Be in no subnet that the network had before."""
+        prune_bridge(self._routes, self._entries.bridge, network)
 
     def _join_underlay(self, network: Network, tunnels: Path | None) -> None:
         """The VXLAN device, as a port of the bridge. Its socket stays in the node's namespace, or in the tunnels'."""

@@ -24,6 +24,7 @@ from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.spare_namespaces import SpareNamespaces
 from flota.overlay.vxlan.forwarding import Forwarding
+from flota.overlay.vxlan.renumbering import layout
 from flota.overlay.vxlan.segment import Segment
 from flota.overlay.vxlan.underlay import Underlay, versions
 from flota.overlay.wireguard.mesh import Tunnels
@@ -103,7 +104,8 @@ class Segments:
             raise
         for network in networks.values():
             subnets, tasks = self._subnets.get(network.id, ((), set()))
-            if subnets == _subnets(network):
+            # An address in a retired subnet comes with a route to all of that, which `widen` removes.
+            if subnets == layout(network) and not network.retired.subnets:
                 tasks.add(task.id)
         return sockets
 
@@ -179,7 +181,7 @@ class Segments:
             segment.program(forwarding)
 
     def widen(self, network: Network, tasks: Iterable[Task]) -> None:
-        """Have all subnets of a network be reached from here, and from these tasks on it: it may have got new ones.
+        """Have a network's present subnets, and no others, be reached from here and from these tasks on it.
 
         Raises OverlayError, OSError.
         """
@@ -187,15 +189,18 @@ class Segments:
         if segment is None:
             return
         subnets, there = self._subnets.get(network.id, ((), set()))
-        if subnets != _subnets(network):
+        is_new = subnets != layout(network)
+        if is_new:
             if not network.spec.internal:
                 segment.add_gateways(network)
             there = set()
-            self._subnets[network.id] = _subnets(network), there
         for task in tasks:
             if task.id in self._attached and task.id not in there:
                 attachments.widen(task, network, self._run_directory, self._underlay)
                 there.add(task.id)
+        if is_new:
+            segment.prune_gateways(network)
+            self._subnets[network.id] = layout(network), there
 
     def repair(self, *, rules: bool) -> bool:
         """Restore what other programs removed from the node's own namespace; `rules`: nftables rules changed.
@@ -343,9 +348,12 @@ class Segments:
             return
         known = self._segments.get(network.id)
         if known is not None:
+            if not network.spec.internal and self._subnets.get(network.id, ((),))[0] != layout(network):
+                known.add_gateways(network)
             if self._unused.pop(network.id, None) is not None:
                 # It received no updates meanwhile.
                 self._refit(network)
+                self.widen(network, ())
                 known.program(forwarding)
             return
         # A network that was deleted may still linger, and its identifier be another one's now.
@@ -366,7 +374,7 @@ class Segments:
         self._segments[network.id] = segment
         self._made[network.id] = self._next()
         self._vnis[network.id] = network.vni
-        self._subnets[network.id] = _subnets(network), set()
+        self._subnets[network.id] = layout(network), set()
         self._admit(network.id, forwarding)
         segment.program(forwarding)
 
@@ -425,7 +433,3 @@ class Segments:
         if network_id in self._encrypted:
             self._encrypted.discard(network_id)
             self._tunnels.remember(self._encrypted)
-
-
-def _subnets(network: Network) -> tuple[str, ...]:
-    return tuple(config.subnet for config in network.ipam)

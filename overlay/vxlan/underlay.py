@@ -76,11 +76,14 @@ def gateways(network: Network) -> list[Interface]:
 
 
 def other_subnets(network: Network, addresses: Iterable[Interface]) -> list[tuple[str, str]]:
-    """(subnet, the address with which it is spoken to): those of the network that none of `addresses` is in."""
+    """(subnet, the address with which it is spoken to): those of the network that none of `addresses` is in, and what
+    is still in use of its retired ones.
+    """
     found = []
     for ipam in network.ipam:
         subnet = interface("network.ipam.subnet", ipam.subnet).network
         same = [address for address in addresses if address.version == subnet.version]
         if same and not any(address.ip in subnet for address in same):
             found.append((str(subnet), str(same[0].ip)))
-    return found
+    source = next((str(address.ip) for address in addresses if address.version == 4), "")
+    return found + [(prefix, source) for prefix in network.retired.in_use if source]

@@ -90,6 +90,7 @@ def describe(
     silent_ports: Mapping[str, int] | None = None,
     network_devices: Iterable[str] = (),
     door_faults: Mapping[str, str] | None = None,
+    address_ranges: Iterable[str] = (),
 ) -> NodeDescription:
     """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
 
@@ -120,6 +121,8 @@ def describe(
         door_faults=door_faults,
         network_devices=network_devices,
         prefetches_images=True,
+        address_ranges=address_ranges,
+        renumbers_networks=True,
     )
 
 

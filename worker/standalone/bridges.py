@@ -48,8 +48,15 @@ OnEvent = Callable[[str, str, Network], None]
 class Bridges:
     """`start` it before the overlay adopts what is there, `restore` after that."""
 
-    def __init__(self, directory: Path, overlay: Overlay, places: NetworkAttachments) -> None:
-        """The networks that users created are stored in `directory`. Raises OSError."""
+    def __init__(
+        self,
+        directory: Path,
+        overlay: Overlay,
+        places: NetworkAttachments,
+        avoided: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        """Networks are stored in `directory`; `avoided` reads the ranges that subnets keep clear of. Raises OSError."""
+        self._avoided = avoided
         self._records = Records(directory, Network)
         self._overlay = overlay
         self._swarm = places
@@ -80,6 +87,22 @@ class Bridges:
             self._add_names(task, given)
             if not task.service_id:
                 self._swarm.hold(task.id, [one.network_id for one in given])
+        self._keep_bridge_clear()
+
+    def _keep_bridge_clear(self) -> None:
+        """Move the network `bridge` out of a collision while no container is on it. Raises OSError."""
+        if any(one.network_id == BRIDGE for given in self._attachments.values() for one in given):
+            return
+        bridge = self._networks[BRIDGE]
+        config = subnets.for_predefined(bridge.ipam[0], self._subnets(), self._avoided())
+        if config != bridge.ipam[0]:
+            moved = Network(id=BRIDGE, spec=bridge.spec, ipam=[config], local=True, renumbering=bridge.renumbering + 1)
+            self._records.save(BRIDGE, moved)
+            self._networks[BRIDGE] = moved
+            self._overlay.set_local(list(self._networks.values()))
+
+    def _subnets(self) -> list[str]:
+        return [config.subnet for one in self._networks.values() for config in one.ipam]
 
     # What there is.
 
@@ -115,8 +138,7 @@ class Bridges:
             raise AlreadyExists(f"network with name {name} already exists")
         made = Network(id=secrets.token_hex(32), spec=spec, local=True)
         made.meta.created_at.GetCurrentTime()
-        used = [config.subnet for one in self._networks.values() for config in one.ipam]
-        made.ipam.extend(subnets.choose(spec, used))
+        made.ipam.extend(subnets.choose(spec, self._subnets(), self._avoided()))
         self._records.save(made.id, made)
         self._networks[made.id] = made
         self._overlay.set_local(list(self._networks.values()))
@@ -303,6 +325,8 @@ class Bridges:
             self.on_event(task_id, action, network)
 
     def _allocate_local(self, wanted: NetworkAttachment) -> NetworkAttachment:
+        if wanted.network_id == BRIDGE:
+            self._keep_bridge_clear()
         network = self._networks[wanted.network_id]
         there = (one for given in self._attachments.values() for one in given if one.network_id == network.id)
         taken = {address.ip for one in there for address in map(ipaddress.ip_interface, one.addresses)}

@@ -2,11 +2,13 @@
 
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.specs.errors import SpecError
 from flota.specs.rules.network import Subnet, check_network
+from flota.v1.address_ranges import parsed
 from flota.v1.network_options import is_in_lan
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
@@ -14,13 +16,16 @@ from flota.v1.types_pb2 import IpamConfig
 # Docker's own: a /16 each, the first for the predefined network.
 _POOL = [IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
 _POOL += list(IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
+# For machines with routes to all of those: the end of 10.0.0.0/8, which swarms use last, and of RFC 6598's range.
+_SPARE = [one for text in ("10.255.0.0/16", "100.127.0.0/16") for one in IPv4Network(text).subnets(new_prefix=20)]
 PREDEFINED = IpamConfig(subnet=str(_POOL[0]), gateway=str(_POOL[0][1]))
 
 
-def choose(spec: NetworkSpec, used: Iterable[str]) -> list[IpamConfig]:
+def choose(spec: NetworkSpec, used: Iterable[str], avoided: Iterable[str] = ()) -> list[IpamConfig]:
     """Those of the spec, and a free one for each IP version that it has none of; IPv4 first.
 
-    `used` are the subnets of the node's other networks. Raises InvalidArgument, ResourceExhausted.
+    `used` are the subnets of the node's other networks, `avoided` the addresses and routes of nodes, which only a
+    subnet of the spec may overlap. Raises InvalidArgument, ResourceExhausted.
     """
     given = [(_parsed(config), config) for config in spec.ipam if config.subnet]
     if is_in_lan(spec):
@@ -36,7 +41,8 @@ def choose(spec: NetworkSpec, used: Iterable[str]) -> list[IpamConfig]:
             raise InvalidArgument.of("subnet", config.subnet, "it overlaps another network of this node")
     for version in (4, 6) if spec.ipv6_enabled else (4,):
         if not any(subnet.version == version for subnet, _ in given):
-            given.append((_free(_POOL if version == 4 else _unique_local(), taken), IpamConfig()))
+            pool = _clear_first(parsed(avoided)) if version == 4 else _unique_local()
+            given.append((_free(pool, taken), IpamConfig()))
     return [
         IpamConfig(
             subnet=str(subnet),
@@ -46,6 +52,22 @@ def choose(spec: NetworkSpec, used: Iterable[str]) -> list[IpamConfig]:
         )
         for subnet, config in sorted(given, key=lambda one: one[0].version)
     ]
+
+
+def for_predefined(present: IpamConfig, used: Iterable[str], avoided: Iterable[str]) -> IpamConfig:
+    """The subnet of the network `bridge`: the present one, unless it collides and another is free."""
+    ranges = parsed(avoided)
+    if any(map(ip_network(present.subnet).overlaps, ranges)):
+        with suppress(ResourceExhausted):
+            subnet = _free((*_POOL, *_SPARE), [*ranges, *parsed(used)])
+            return IpamConfig(subnet=str(subnet), gateway=str(subnet[1]))
+    return present
+
+
+def _clear_first(avoided: Sequence[Subnet]) -> list[Subnet]:
+    """The pool's subnets that overlap none of `avoided`; the spare ones only stand in for those that do."""
+    clear: list[Subnet] = [one for one in (*_POOL, *_SPARE) if not any(map(one.overlaps, avoided))]
+    return clear[: len(_POOL)]
 
 
 def _parsed(config: IpamConfig) -> Subnet:

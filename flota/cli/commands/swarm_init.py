@@ -66,6 +66,8 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
         request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
         request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)
     answer = await session.local.Init(request)
+    for warning in answer.warnings:
+        session.warn(warning)
     if form:
         from flota.cli.output.objects import print_object
 

@@ -62,6 +62,8 @@ async def join(
             availability=NodeAvailability.Value(f"NODE_AVAILABILITY_{availability.upper()}"),
         )
     )
+    for warning in answer.warnings:
+        session.warn(warning)
     if form:
         from flota.cli.output.objects import print_object
 

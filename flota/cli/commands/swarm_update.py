@@ -11,16 +11,20 @@ from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.cli.swarm_options import cluster_options, set_cluster_spec, unlock_words
+from flota.cli.swarm_subnets import report_renumbering, subnet_change, subnet_options
 from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:
+    from flota.v1.objects_pb2 import Cluster
     from flota.v1.specs_pb2 import RequiredSignature
 
 _OF_LEVEL_4 = {
     "trusted_proxies": "--trusted-proxy", "acme_eab_secret": "--acme-eab-secret", "acme_profile": "--acme-profile",
     "lost_after": "--lost-after", "volume_on_loss": "--volume-on-loss", "require_signature": "--require-signature",
     "registry_mirror": "--registry-mirror", "insecure_registry": "--insecure-registry",
-    "volume_move_bwlimit": "--volume-move-bwlimit",
+    "volume_move_bwlimit": "--volume-move-bwlimit", "default_addr_pool": "--default-addr-pool",
+    "default_addr_pool_mask_length": "--default-addr-pool-mask-length", "ingress_subnet": "--ingress-subnet",
+    "renumber": "--renumber",
 }  # fmt: skip
 
 
@@ -30,11 +34,13 @@ _OF_LEVEL_4 = {
         "flota swarm update --task-history-limit 2",
         "flota swarm update --cert-expiry 720h",
         "flota swarm update --dashboard 8443",
+        "flota swarm update --default-addr-pool 10.200.0.0/16",
         "flota swarm update --require-signature registry.example.com/team=cosign.pub",
         "flota swarm update --allow-registry registry.example.com --allow-registry docker.io/library",
     ],
 )
 @cluster_options
+@subnet_options
 @click.option(
     "--dashboard",
     type=click.IntRange(0, 65535),
@@ -77,8 +83,9 @@ async def update(session: Session, /, **flags: Any) -> None:
         raise BadFlag(f"nothing to change: give one of {names}")
 
     signatures = [_required(each) for each in flags["require_signature"] if each]
+    subnets = subnet_change(flags)
 
-    async def once() -> None:
+    async def once() -> tuple[Cluster, int]:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
         _check_level(cluster.feature_level, flags)
         set_cluster_spec(cluster.spec, flags)
@@ -93,19 +100,23 @@ async def update(session: Session, /, **flags: Any) -> None:
         if flags["require_signature"]:
             del cluster.spec.required_signatures[:]
             cluster.spec.required_signatures.extend(signatures)
-        await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
+        request = UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec, subnets=subnets)
+        return (await session.control.UpdateCluster(request)).cluster, cluster.renumbering.number
 
-    await retry_on_conflict(once)
+    updated, before = await retry_on_conflict(once)
     click.echo("Swarm updated.")
     if flags["autolock"]:
         key = (await session.control.GetUnlockKey(GetUnlockKeyRequest())).unlock_key
         click.echo(unlock_words(key))
+    if subnets is not None:
+        await report_renumbering(session, updated, before)
 
 
 def _check_level(level: int, flags: dict[str, Any]) -> None:
     """A leader of an earlier release would store these settings, and ignore them. Raises CommandFailed."""
     for name, flag in _OF_LEVEL_4.items():
-        if level < 4 and any(flags[name] or ()):
+        value = flags[name]
+        if level < 4 and (any(value) if isinstance(value, tuple) else value):
             raise CommandFailed(
                 f"{flag} needs feature level 4, and the swarm has {level}: upgrade flota on all managers; "
                 "the level rises ten minutes after the last"

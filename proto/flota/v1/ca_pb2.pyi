@@ -30,18 +30,24 @@ class IssueNodeCertificateRequest(_message.Message):
 
     CSR_FIELD_NUMBER: _builtins.int
     AVAILABILITY_FIELD_NUMBER: _builtins.int
+    ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     csr: _builtins.bytes
     """PEM. Subject and extensions are ignored: the CA decides them."""
     availability: _types_pb2.NodeAvailability.ValueType
+    @_builtins.property
+    def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Of a joiner, as in NodeDescription."""
+
     def __init__(
         self,
         *,
         csr: _builtins.bytes = ...,
         availability: _types_pb2.NodeAvailability.ValueType = ...,
+        address_ranges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["availability", b"availability", "csr", b"csr"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "availability", b"availability", "csr", b"csr"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -56,6 +62,7 @@ class IssueNodeCertificateResponse(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     DATA_PATH_PORT_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     cluster_id: _builtins.str
@@ -65,6 +72,10 @@ class IssueNodeCertificateResponse(_message.Message):
     def certificate(self) -> _objects_pb2.Certificate:
         """Certificate of the node; state ISSUED with a chain."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a joiner: networks that collide with its address ranges, each with the remedy."""
+
     def __init__(
         self,
         *,
@@ -73,10 +84,11 @@ class IssueNodeCertificateResponse(_message.Message):
         role: _types_pb2.NodeRole.ValueType = ...,
         cluster_id: _builtins.str = ...,
         data_path_port: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster_id", b"cluster_id", "data_path_port", b"data_path_port", "node_id", b"node_id", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "cluster_id", b"cluster_id", "data_path_port", b"data_path_port", "node_id", b"node_id", "role", b"role", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1852,6 +1852,7 @@ class UpdateClusterRequest(_message.Message):
     ROTATE_WORKER_TOKEN_FIELD_NUMBER: _builtins.int
     ROTATE_MANAGER_TOKEN_FIELD_NUMBER: _builtins.int
     ROTATE_UNLOCK_KEY_FIELD_NUMBER: _builtins.int
+    SUBNETS_FIELD_NUMBER: _builtins.int
     rotate_worker_token: _builtins.bool
     rotate_manager_token: _builtins.bool
     rotate_unlock_key: _builtins.bool
@@ -1860,6 +1861,8 @@ class UpdateClusterRequest(_message.Message):
     def version(self) -> _types_pb2.Version: ...
     @_builtins.property
     def spec(self) -> _specs_pb2.ClusterSpec: ...
+    @_builtins.property
+    def subnets(self) -> Global___SubnetChange: ...
     def __init__(
         self,
         *,
@@ -1868,14 +1871,51 @@ class UpdateClusterRequest(_message.Message):
         rotate_worker_token: _builtins.bool = ...,
         rotate_manager_token: _builtins.bool = ...,
         rotate_unlock_key: _builtins.bool = ...,
+        subnets: Global___SubnetChange | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "version", b"version"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "subnets", b"subnets", "version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rotate_manager_token", b"rotate_manager_token", "rotate_unlock_key", b"rotate_unlock_key", "rotate_worker_token", b"rotate_worker_token", "spec", b"spec", "subnets", b"subnets", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___UpdateClusterRequest: _TypeAlias = UpdateClusterRequest  # noqa: Y015
+
+@_typing.final
+class SubnetChange(_message.Message):
+    """SubnetChange renumbers networks whose IPv4 subnets flota chose. No task is stopped: see RetiredSubnets."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_POOLS_FIELD_NUMBER: _builtins.int
+    SUBNET_LENGTH_FIELD_NUMBER: _builtins.int
+    INGRESS_SUBNET_FIELD_NUMBER: _builtins.int
+    RENUMBER_FIELD_NUMBER: _builtins.int
+    subnet_length: _builtins.int
+    """0 = as it is."""
+    ingress_subnet: _builtins.str
+    """Move the ingress network there; empty = only as other networks."""
+    renumber: _builtins.bool
+    """Move the networks that collide with a node's addresses or routes."""
+    @_builtins.property
+    def address_pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Replace the pools of their IP versions. Networks outside them, and those that collide, move into them."""
+
+    def __init__(
+        self,
+        *,
+        address_pools: _abc.Iterable[_builtins.str] | None = ...,
+        subnet_length: _builtins.int = ...,
+        ingress_subnet: _builtins.str = ...,
+        renumber: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "ingress_subnet", b"ingress_subnet", "renumber", b"renumber", "subnet_length", b"subnet_length"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubnetChange: _TypeAlias = SubnetChange  # noqa: Y015
 
 @_typing.final
 class UpdateClusterResponse(_message.Message):

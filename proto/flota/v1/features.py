@@ -20,6 +20,7 @@
 |   | backup targets, and plans of backups |
 |   | invitations of users, and their renewed certificates |
 |   | moves of volumes
+|   | other address pools, and renumbered networks
 |   | which nodes have fetched the images of an update; images that only one node has
 |   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
 |   | release commands, canaries and autoscaling |

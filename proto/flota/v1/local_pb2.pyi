@@ -39,6 +39,7 @@ class InitRequest(_message.Message):
     ADDRESS_POOLS_FIELD_NUMBER: _builtins.int
     SUBNET_LENGTH_FIELD_NUMBER: _builtins.int
     FORCE_NEW_CLUSTER_FIELD_NUMBER: _builtins.int
+    ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     advertise_address: _builtins.str
     """host[:port] or an interface's name; empty = the only address there is."""
     listen_address: _builtins.str
@@ -53,6 +54,10 @@ class InitRequest(_message.Message):
     def spec(self) -> _specs_pb2.ClusterSpec: ...
     @_builtins.property
     def address_pools(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """This node's, as in NodeDescription; the daemon fills them in."""
+
     def __init__(
         self,
         *,
@@ -65,10 +70,11 @@ class InitRequest(_message.Message):
         address_pools: _abc.Iterable[_builtins.str] | None = ...,
         subnet_length: _builtins.int = ...,
         force_new_cluster: _builtins.bool = ...,
+        address_ranges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "spec", b"spec", "subnet_length", b"subnet_length"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "address_ranges", b"address_ranges", "advertise_address", b"advertise_address", "availability", b"availability", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "force_new_cluster", b"force_new_cluster", "listen_address", b"listen_address", "spec", b"spec", "subnet_length", b"subnet_length"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -82,6 +88,7 @@ class InitResponse(_message.Message):
     TOKENS_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     UNLOCK_KEY_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     address: _builtins.str
     """host:port for joiners."""
@@ -89,6 +96,10 @@ class InitResponse(_message.Message):
     """SWMKEY-1-…, with autolock: what `swarm unlock` will ask for after a restart."""
     @_builtins.property
     def tokens(self) -> _types_pb2.JoinTokens: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For users: address pools that collide with this node's addresses and routes."""
+
     def __init__(
         self,
         *,
@@ -96,10 +107,11 @@ class InitResponse(_message.Message):
         tokens: _types_pb2.JoinTokens | None = ...,
         address: _builtins.str = ...,
         unlock_key: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["tokens", b"tokens"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "tokens", b"tokens", "unlock_key", b"unlock_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "tokens", b"tokens", "unlock_key", b"unlock_key", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -148,17 +160,23 @@ class JoinResponse(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For users: networks that collide with this node's addresses and routes, each with the remedy."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         role: _types_pb2.NodeRole.ValueType = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -162,6 +162,8 @@ class NodeDescription(_message.Message):
     NETWORK_DEVICES_FIELD_NUMBER: _builtins.int
     COPIES_VOLUMES_FIELD_NUMBER: _builtins.int
     PREFETCHES_IMAGES_FIELD_NUMBER: _builtins.int
+    ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
+    RENUMBERS_NETWORKS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -175,6 +177,8 @@ class NodeDescription(_message.Message):
     """Its worker sends and keeps copies of volumes, and obeys leases."""
     prefetches_images: _builtins.bool
     """Its worker answers Agent.PrefetchImages."""
+    renumbers_networks: _builtins.bool
+    """Its worker follows Network.retired."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -213,6 +217,10 @@ class NodeDescription(_message.Message):
         worker, which does not tell.
         """
 
+    @_builtins.property
+    def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ranges that it has addresses in or routes to (address_ranges.py): networks keep clear of them."""
+
     def __init__(
         self,
         *,
@@ -234,10 +242,12 @@ class NodeDescription(_message.Message):
         network_devices: _abc.Iterable[_builtins.str] | None = ...,
         copies_volumes: _builtins.bool = ...,
         prefetches_images: _builtins.bool = ...,
+        address_ranges: _abc.Iterable[_builtins.str] | None = ...,
+        renumbers_networks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1188,11 +1198,15 @@ class Network(_message.Message):
     IPAM_FIELD_NUMBER: _builtins.int
     VNI_FIELD_NUMBER: _builtins.int
     LOCAL_FIELD_NUMBER: _builtins.int
+    RETIRED_FIELD_NUMBER: _builtins.int
+    RENUMBERING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     vni: _builtins.int
     """VXLAN network identifier."""
     local: _builtins.bool
     """It is of one node alone; never in the managers' store."""
+    renumbering: _builtins.int
+    """The Renumbering.number that it last followed."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1200,6 +1214,10 @@ class Network(_message.Message):
     @_builtins.property
     def ipam(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.IpamConfig]:
         """What the allocator gave: its subnets, always filled in."""
+
+    @_builtins.property
+    def retired(self) -> Global___RetiredSubnets:
+        """IPv4 subnets that it had before it was renumbered, for as long as a task has an address there."""
 
     def __init__(
         self,
@@ -1210,14 +1228,100 @@ class Network(_message.Message):
         ipam: _abc.Iterable[_types_pb2.IpamConfig] | None = ...,
         vni: _builtins.int = ...,
         local: _builtins.bool = ...,
+        retired: Global___RetiredSubnets | None = ...,
+        renumbering: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "retired", b"retired", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "ipam", b"ipam", "local", b"local", "meta", b"meta", "spec", b"spec", "vni", b"vni"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "ipam", b"ipam", "local", b"local", "meta", b"meta", "renumbering", b"renumbering", "retired", b"retired", "spec", b"spec", "vni", b"vni"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Network: _TypeAlias = Network  # noqa: Y015
+
+@_typing.final
+class RetiredSubnets(_message.Message):
+    """RetiredSubnets give no more addresses. Tasks that have one keep it until they end."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class VirtualIpsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SUBNETS_FIELD_NUMBER: _builtins.int
+    IN_USE_FIELD_NUMBER: _builtins.int
+    VIRTUAL_IPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def in_use(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The addresses of those tasks and the virtual ones below, as prefixes: only these are still routed to the network."""
+
+    @_builtins.property
+    def virtual_ips(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Former virtual address → its service's id. It still works, since those tasks may have cached it."""
+
+    def __init__(
+        self,
+        *,
+        subnets: _abc.Iterable[_builtins.str] | None = ...,
+        in_use: _abc.Iterable[_builtins.str] | None = ...,
+        virtual_ips: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_use", b"in_use", "subnets", b"subnets", "virtual_ips", b"virtual_ips"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RetiredSubnets: _TypeAlias = RetiredSubnets  # noqa: Y015
+
+@_typing.final
+class Renumbering(_message.Message):
+    """Renumbering asks the allocator to give networks other IPv4 subnets."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUMBER_FIELD_NUMBER: _builtins.int
+    NETWORK_IDS_FIELD_NUMBER: _builtins.int
+    INGRESS_SUBNET_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    """Rises with each request."""
+    ingress_subnet: _builtins.str
+    """For the ingress network, if it is among them; empty = one from the pools."""
+    @_builtins.property
+    def network_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        number: _builtins.int = ...,
+        network_ids: _abc.Iterable[_builtins.str] | None = ...,
+        ingress_subnet: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ingress_subnet", b"ingress_subnet", "network_ids", b"network_ids", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Renumbering: _TypeAlias = Renumbering  # noqa: Y015
 
 @_typing.final
 class Secret(_message.Message):
@@ -1467,6 +1571,7 @@ class Cluster(_message.Message):
     INTERNAL_ROOT_FIELD_NUMBER: _builtins.int
     FLOATING_ADDRESS_SUCCESSORS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_RETRIES_FIELD_NUMBER: _builtins.int
+    RENUMBERING_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     subnet_length: _builtins.int
     data_path_port: _builtins.int
@@ -1508,6 +1613,10 @@ class Cluster(_message.Message):
     def certificate_retries(self) -> _containers.MessageMap[_builtins.str, Global___CertificateRetry]:
         """Hosts that wait before the ACME server is asked again. Keys that begin with @ are about the account or all hosts."""
 
+    @_builtins.property
+    def renumbering(self) -> Global___Renumbering:
+        """The last request."""
+
     def __init__(
         self,
         *,
@@ -1527,10 +1636,11 @@ class Cluster(_message.Message):
         internal_root: _builtins.bytes = ...,
         floating_address_successors: _abc.Iterable[_builtins.str] | None = ...,
         certificate_retries: _abc.Mapping[_builtins.str, Global___CertificateRetry] | None = ...,
+        renumbering: Global___Renumbering | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "root_ca", b"root_ca", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

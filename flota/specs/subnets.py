@@ -1,0 +1,174 @@
+"""The swarm's address pools, and networks whose subnets collide with the nodes' addresses and routes. Pure.
+
+Managers choose and renumber by these rules; `swarm join` and `doctor` report by them.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Network, ip_network
+
+from flota.specs.errors import SpecError
+from flota.v1.address_ranges import Range, collapsed, first_free, parsed, ranges_of
+from flota.v1.network_options import is_in_lan
+from flota.v1.objects_pb2 import Cluster, Network, Node
+
+DEFAULT_POOLS = ("10.0.0.0/8",)
+DEFAULT_LENGTH = 24
+IPV6_LENGTH = 64
+# The ingress network's, as in Docker, unless it collides or is outside the pools.
+INGRESS_SUBNET = IPv4Network("10.0.0.0/24")
+# Where to find a /16 when a pool has no room: private ranges, first those that Docker's bridges take last, then the
+# shared address space (RFC 6598).
+_SPARE = parsed(("10.0.0.0/8", "172.16.0.0/16", "172.24.0.0/13", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
+_SPARE_LENGTH = 16
+
+
+@dataclass(frozen=True)
+class Pools:
+    """Where subnets come from, and the prefix length of those of IPv4."""
+
+    ranges: tuple[Range, ...]
+    length: int = DEFAULT_LENGTH
+
+    @classmethod
+    def of(cls, cluster: Cluster | None) -> "Pools":
+        """The swarm's, with the defaults."""
+        cluster = cluster or Cluster()
+        ranges = map(ip_network, cluster.address_pools or DEFAULT_POOLS)
+        return cls(tuple(ranges), cluster.subnet_length or DEFAULT_LENGTH)
+
+    def of_version(self, version: int) -> list[Range]:
+        """The pools of one IP version."""
+        return [one for one in self.ranges if one.version == version]
+
+    def contain(self, subnet: Range) -> bool:
+        """Whether a subnet lies within one of them."""
+        return any(subnet[0] in pool and subnet[-1] in pool for pool in self.ranges)
+
+    def have_room(self, count: int, taken: Iterable[Range]) -> bool:
+        """Whether so many IPv4 subnets are free beside `taken`."""
+        used = collapsed(taken)
+        for _ in range(count):
+            subnet = first_free(self.of_version(4), self.length, used)
+            if subnet is None:
+                return False
+            used.append(subnet)
+        return True
+
+
+def check_pools(texts: Iterable[str], length: int) -> None:
+    """Raises SpecError. `length` 0 is the default."""
+    if length and not 8 <= length <= 29:
+        raise SpecError.of("", "subnet length", length, "8 to 29 is allowed, or 0 for 24")
+    pools: list[Range] = []
+    for text in texts:
+        try:
+            pool = ip_network(text)
+        except ValueError:
+            allowed = "a network such as 10.20.0.0/16 or fd00:20::/48 is needed"
+            raise SpecError.of("", "address pool", text, allowed) from None
+        longest = (length or DEFAULT_LENGTH) if pool.version == 4 else IPV6_LENGTH
+        if pool.prefixlen > longest:
+            raise SpecError.of("", "address pool", text, f"it is smaller than one subnet of /{longest}")
+        overlap = next((other for other in pools if other.overlaps(pool)), None)
+        if overlap is not None:
+            raise SpecError.of("", "address pool", text, f"it overlaps the pool {overlap}")
+        pools.append(pool)
+
+
+def spare_range(taken: Iterable[Range], length: int = _SPARE_LENGTH) -> Range | None:
+    """A range for private use that overlaps nothing of `taken`."""
+    return first_free(_SPARE, length, taken)
+
+
+def is_chosen(network: Network) -> bool:
+    """Whether flota chose the network's IPv4 subnets: no user asked for them, or for a part of them."""
+    asked = [one for one in network.spec.ipam if ":" not in one.subnet]
+    is_first_ingress = network.spec.ingress and [one.subnet for one in asked] == [str(INGRESS_SUBNET)]
+    return not is_in_lan(network.spec) and (is_first_ingress or not any(one.subnet or one.range for one in asked))
+
+
+def subnets_of(network: Network) -> list[Range]:
+    """Those that it has, or else asks for."""
+    return [ip_network(one.subnet, strict=False) for one in network.ipam or network.spec.ipam if one.subnet]
+
+
+def in_use(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Range]:
+    """Everything that a new subnet has to avoid."""
+    ours = (one for network in networks for one in (*subnets_of(network), *parsed(network.retired.subnets)))
+    return collapsed((*ours, *(one for node in nodes for one in ranges_of(node))))
+
+
+def overlap(subnets: Iterable[Range], ranges: Collection[Range]) -> tuple[Range, Range] | None:
+    """The first subnet that overlaps one of the ranges, and the widest such range."""
+    for subnet in subnets:
+        if found := [one for one in ranges if one.version == subnet.version and one.overlaps(subnet)]:
+            return subnet, min(found, key=lambda one: one.prefixlen)
+    return None
+
+
+@dataclass(frozen=True)
+class Collision:
+    """A subnet of a network overlaps a range that some nodes have an address in or a route to."""
+
+    network: Network
+    subnet: Range
+    range: Range
+    remedy: str
+    # Whether the remedy is a command that needs no change of services.
+    is_movable: bool
+
+    def cause(self, nodes: str) -> str:
+        """One sentence; `nodes` names those that have the range."""
+        harm = "tasks on it cannot reach machines there"
+        if self.network.spec.ingress:
+            harm = "published ports do not answer machines there, and their tasks cannot reach them"
+        return (
+            f"subnet {self.subnet} of network {self.network.spec.annotations.name} collides with {self.range}, "
+            f"an address or route of {nodes}: {harm}"
+        )
+
+
+def collisions(
+    ranges: Collection[Range], cluster: Cluster | None, networks: Sequence[Network], nodes: Iterable[Node]
+) -> Iterator[Collision]:
+    """The networks that collide with `ranges`; the remedies also keep clear of all `nodes`."""
+    found = [
+        (network, both)
+        for network in networks
+        if not is_in_lan(network.spec) and (both := overlap(subnets_of(network), ranges)) is not None
+    ]
+    if not found:
+        return
+    taken = [*in_use(networks, nodes), *ranges]
+    pools = Pools.of(cluster)
+    renumber = "flota swarm update --renumber"
+    if not pools.have_room(sum(is_chosen(network) for network, _ in found), taken):
+        pool = spare_range([*taken, *pools.ranges], min(_SPARE_LENGTH, max(pools.length - 4, 8)))
+        renumber = f"flota swarm update --default-addr-pool {pool or 'SUBNET'}"
+    for network, (subnet, other) in found:
+        if subnet.version == 4 and is_chosen(network):
+            yield Collision(network, subnet, other, renumber, is_movable=True)
+        elif subnet.version == 4 and network.spec.ingress:
+            remedy = f"flota swarm update --ingress-subnet {spare_range(taken, subnet.prefixlen) or 'SUBNET'}"
+            yield Collision(network, subnet, other, remedy, is_movable=True)
+        else:
+            remedy = f"remove network {network.spec.annotations.name}, and create it with another --subnet"
+            yield Collision(network, subnet, other, remedy, is_movable=False)
+
+
+def warnings_for_node(
+    ranges: Collection[Range], cluster: Cluster | None, networks: Sequence[Network], nodes: Iterable[Node]
+) -> list[str]:
+    """What a node with these ranges is told when it begins or joins a swarm."""
+    return [
+        f"{one.cause('this node')}. To mend it, on a manager: {one.remedy}"
+        for one in collisions(ranges, cluster, networks, nodes)
+    ]
+
+
+def awaits_renumbering(network: Network, cluster: Cluster | None) -> bool:
+    """Whether the network was asked to move to another subnet, and has not yet."""
+    if cluster is None or network.renumbering >= cluster.renumbering.number:
+        return False
+    return network.id in cluster.renumbering.network_ids

@@ -1,0 +1,37 @@
+"""What is left of a network's subnets from before it was renumbered. Pure."""
+
+from collections.abc import Iterable
+from ipaddress import ip_network
+
+from flota.manager.store import ReadTables
+from flota.v1.address_ranges import collapsed, parsed
+from flota.v1.objects_pb2 import Network
+
+
+def with_retired_in_use(
+    network: Network, task_addresses: Iterable[str], tables: ReadTables, *, is_final: bool
+) -> Network:
+    """A copy that lists the retired addresses still in use; without retired subnets if no task has one, and
+    (`is_final`) none can get one any more.
+    """
+    subnets = parsed(network.retired.subnets)
+
+    def retired(addresses: Iterable[str]) -> set[str]:
+        bare = {address.partition("/")[0] for address in addresses}
+        return {address for address in bare if any(ip_network(address)[0] in subnet for subnet in subnets)}
+
+    result = Network()
+    result.CopyFrom(network)
+    result.ClearField("retired")
+    used = retired(task_addresses)
+    if is_final and not used:
+        return result
+    services = {service.id: service for service in tables.services.by("network", network.id)}
+    virtual = {address: owner for address, owner in network.retired.virtual_ips.items() if owner in services}
+    for service in services.values():
+        present = (one.address for one in service.endpoint.virtual_ips if one.network_id == network.id)
+        virtual |= dict.fromkeys(retired(present), service.id)
+    result.retired.subnets.extend(network.retired.subnets)
+    result.retired.in_use.extend(map(str, collapsed(map(ip_network, used | virtual.keys()))))
+    result.retired.virtual_ips.update(virtual)
+    return result

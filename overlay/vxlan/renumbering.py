@@ -1,0 +1,89 @@
+"""Makes the IPv4 gateways and routes of a network's bridge, and of its running tasks, those of its present subnets.
+
+A network gets further subnets when it is full, and other ones when it is renumbered. Tasks keep their addresses, so of
+a retired subnet only the addresses still in use stay on the link; the rest leads out again, to the machines that have
+it. New routes are added before old ones are removed. Blocking: runs on the overlay's kernel thread.
+"""
+
+import socket
+from collections.abc import Collection, Iterator
+from ipaddress import ip_address
+
+from flota.overlay.addresses import Interface, interface
+from flota.overlay.kernel.links import address_removal, default_route, prefix_route, route_removal
+from flota.overlay.kernel.netlink import Message, RouteSocket
+from flota.overlay.kernel.rtnetlink import Answer
+from flota.overlay.vxlan.underlay import gateways, other_subnets
+from flota.v1.objects_pb2 import Network
+
+_MAIN_TABLE = 254
+# RTPROT_KERNEL, RTPROT_STATIC. What a task's own programs add with `ip route` has another origin, and stays.
+_KERNEL, _STATIC = 2, 4
+
+
+def layout(network: Network) -> tuple[str, ...]:
+    """Everything of a network that decides these routes."""
+    return (*(one.subnet for one in network.ipam), "retired", *network.retired.in_use)
+
+
+def route_retired(routes: RouteSocket, bridge: int, network: Network) -> None:
+    """In the network's namespace: reach the retired addresses in use. Raises KernelRefused."""
+    routes.send(prefix_route(bridge, prefix) for prefix in network.retired.in_use)
+
+
+def prune_bridge(routes: RouteSocket, bridge: int, network: Network) -> None:
+    """In the network's namespace, once no task uses them: remove former gateways and routes. Raises KernelRefused."""
+    wanted = set(map(str, gateways(network)))
+    present = (
+        f"{entry.attributes['IFA_LOCAL']}/{entry.fields['prefixlen']}"
+        for entry in routes.address_entries()
+        if entry.fields["index"] == bridge and entry.fields["family"] == socket.AF_INET
+    )
+    stale = [address_removal(bridge, address) for address in present if address not in wanted]
+    ours = [route for route in _routes_on(routes, bridge) if route.fields["proto"] == _STATIC]
+    routes.send([*stale, *_removals(ours, bridge, network.retired.in_use)])
+
+
+def follow_in_task(routes: RouteSocket, network: Network, addresses: Collection[Interface]) -> None:
+    """In the namespace of a task with these addresses on the network. Raises KernelRefused."""
+    holders, others = routes.holders(), other_subnets(network, addresses)
+    # (A node without IPv6 has left out the addresses of that version.)
+    routes.send(prefix_route(holders[source], subnet, source) for subnet, source in others if source in holders)
+    own = next((str(one.ip) for one in addresses if one.version == 4), "")
+    if own not in holders:
+        return
+    index = holders[own]
+    present = _routes_on(routes, index)
+    ways_out = [one.ip for one in gateways(network) if one.version == 4]
+    is_stale = any(
+        not route.fields["dst_len"]
+        and route.fields["proto"] == _STATIC
+        and ip_address(route.attributes.get("RTA_GATEWAY", own)) not in ways_out
+        for route in present
+    )
+    if is_stale and ways_out:
+        routes.send([default_route(index, str(ways_out[0]))])
+    ours = [
+        route
+        for route in present
+        if route.fields["proto"] in (_KERNEL, _STATIC) and route.attributes.get("RTA_PREFSRC") == own
+    ]
+    subnets = (str(interface("network.ipam.subnet", one.subnet).network) for one in network.ipam)
+    routes.send(_removals(ours, index, {*subnets, *network.retired.in_use}))
+
+
+def _routes_on(routes: RouteSocket, index: int) -> list[Answer]:
+    return [
+        route
+        for route in routes.routes(socket.AF_INET)
+        if route.fields["table"] == _MAIN_TABLE and route.attributes.get("RTA_OIF") == index
+    ]
+
+
+def _removals(present: Collection[Answer], index: int, wanted: Collection[str]) -> Iterator[Message]:
+    keep = set(wanted)
+    for route in present:
+        if "RTA_DST" in route.attributes and "RTA_GATEWAY" not in route.attributes:
+            prefix = f"{route.attributes['RTA_DST']}/{route.fields['dst_len']}"
+            if prefix not in keep:
+                yield route_removal(index, prefix)

@@ -1,0 +1,69 @@
+"""A node joins from the swarm's own subnets, and the command that it is told mends that under running tasks."""
+
+import json
+from collections.abc import Callable
+
+import pytest
+
+from flota.lab import Lab, LabNode
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+pytestmark = pytest.mark.xdist_group("lab")
+
+
+def fetches(node: LabNode, url: str, task_id: str = "") -> bool:
+    """Whether the node, or a task on it, gets an answer."""
+    inside = ["nsenter", f"--net=/run/flota/netns/{task_id}"] if task_id else []
+    command = [*inside, "busybox", "timeout", "2", "busybox", "wget", "-q", "-O/dev/null", f"http://{url}/busybox"]
+    return node.exec(command, check=False).returncode == 0
+
+
+def failures(node: LabNode, *command: str) -> list[dict[str, str]]:
+    rows = json.loads(node.exec(["flota", *command, "--format", "json"], check=False).stdout)
+    return [row for row in rows if row["verdict"] == "failure"]
+
+
+def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
+    lab = make_lab(1, 1, swarm=False)
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    m1.flota("swarm", "init", "--advertise-addr", m1.address)
+    what = ("--stop-signal", "KILL", "-p", "8080:80", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
+    m1.flota("service", "create", "--quiet", "--name", "web", *what)
+    for node, host in ((m1, 49), (w1, 50)):
+        node.exec(["ip", "address", "add", f"10.0.0.{host}/23", "dev", "eth0"])
+    w1.exec(["busybox", "httpd", "-p", "81", "-h", "/bin"])
+    token = m1.flota("swarm", "join-token", "-q", "worker").strip()
+    joined = w1.exec(["flota", "swarm", "join", "--advertise-addr", w1.address, "--token", token, m1.address])
+    assert "subnet 10.0.0.0/24 of network ingress collides with 10.0.0.0/23" in joined.stderr
+    with Swarm(lab) as swarm:
+        [old] = swarm.tasks("web")
+        former_vip = json.loads(m1.flota("service", "inspect", "web"))[0]["Endpoint"]["VirtualIPs"][0]["Addr"]
+
+        said = m1.flota(*joined.stderr.splitlines()[0].rpartition(": flota ")[2].split())
+        assert "flota service update --force web" in said
+        wait_until(lambda: fetches(w1, "10.0.0.49:8080"), "the port answers a neighbour")
+        wait_until(lambda: fetches(m1, "10.0.0.50:81", old.id), "the task reaches the neighbour")
+        m1.flota("service", "scale", "web=2")
+        [new] = [task for task in swarm.tasks("web") if task.id != old.id]
+        assert (swarm.running("web").total(), new.node_id != old.node_id) == (2, True)
+        old_ip, new_ip = (task.networks[0].addresses[0].partition("/")[0] for task in (old, new))
+        assert (old_ip[:7], new_ip[:7]) in (("10.0.1.", "10.0.2."), ("10.0.1.", "10.0.3."))
+        wait_until(lambda: fetches(m1, new_ip, old.id) and fetches(w1, old_ip, new.id), "old and new reach each other")
+        for node, url, task_id in (
+            (m1, former_vip.partition("/")[0], old.id),
+            (w1, "10.0.0.49:8080", ""),
+            (m1, "10.0.0.50:8080", ""),
+        ):
+            assert all(fetches(node, url, task_id) for _ in range(4)), url
+
+        m1.flota(
+            "service", "update", "--quiet", "--force", "--update-parallelism", "0", "--update-monitor", "0s", "web"
+        )
+
+        def routes() -> str:
+            everywhere = "for ns in /run/flota/netns/*; do nsenter --net=$ns ip -4 route; done"
+            return "".join(node.exec(["sh", "-c", everywhere], check=False).stdout for node in (m1, w1))
+
+        wait_until(lambda: "10.0.0." not in routes() and "10.0.1." not in routes(), "the former subnets are gone")
+        assert all(fetches(w1, "10.0.0.49:8080") for _ in range(2))
