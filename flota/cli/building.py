@@ -117,7 +117,7 @@ async def build(
 
 def _ssh_agent(session: Session, name: str, given: str) -> str:
     """The absolute path of an agent's socket. Raises CommandFailed."""
-    if session.remote:
+    if session.elsewhere:
         raise CommandFailed(f"ssh {name}: the node cannot reach an agent of this machine: use docker build --ssh")
     path = os.path.expanduser(given) or os.environ.get("SSH_AUTH_SOCK")
     if not path:

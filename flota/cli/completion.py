@@ -15,15 +15,18 @@ if TYPE_CHECKING:
 
 Completer = Callable[["click.Context", "click.Parameter", str], list[str]]
 
-# Timeout in seconds; FLOTA_COMPLETION_SECONDS overrides it.
-_PATIENCE = "1"
+# Timeouts in seconds, for this machine and for another; FLOTA_COMPLETION_SECONDS overrides them.
+_PATIENCE, _PATIENCE_ELSEWHERE = 1.0, 3.0
 
 
-async def _services(session: Session) -> Iterable[str]:
-    from flota.v1.control_pb2 import ListServicesRequest
+def _named(*kinds: str) -> Callable[[Session], Awaitable[Iterable[str]]]:
+    async def ask(session: Session) -> Iterable[str]:
+        from flota.client.names import names_of
 
-    answer = await session.control.ListServices(ListServicesRequest())
-    return [service.spec.annotations.name for service in answer.services]
+        own = ["self"] if "node" in kinds and session.one_node else []
+        return [*own, *[name for kind in kinds for name in await names_of(session, kind)]]
+
+    return ask
 
 
 async def _tasks(session: Session) -> Iterable[str]:
@@ -40,39 +43,21 @@ async def _tasks(session: Session) -> Iterable[str]:
     ]
 
 
-async def _nodes(session: Session) -> Iterable[str]:
-    from flota.v1.control_pb2 import ListNodesRequest
+async def _users(session: Session) -> Iterable[str]:
+    from flota.v1.users_pb2 import ListUsersRequest
 
-    answer = await session.control.ListNodes(ListNodesRequest())
-    return ["self", *(node.description.hostname for node in answer.nodes)]
-
-
-async def _networks(session: Session) -> Iterable[str]:
-    from flota.v1.control_pb2 import ListNetworksRequest
-
-    answer = await session.control.ListNetworks(ListNetworksRequest())
-    return [network.spec.annotations.name for network in answer.networks]
-
-
-async def _secrets(session: Session) -> Iterable[str]:
-    from flota.v1.control_pb2 import ListSecretsRequest
-
-    answer = await session.control.ListSecrets(ListSecretsRequest())
-    return [secret.spec.annotations.name for secret in answer.secrets]
-
-
-async def _configs(session: Session) -> Iterable[str]:
-    from flota.v1.control_pb2 import ListConfigsRequest
-
-    answer = await session.control.ListConfigs(ListConfigsRequest())
-    from flota.v1.stack_records import is_record
-
-    return [config.spec.annotations.name for config in answer.configs if not is_record(config)]
+    return [user.name for user in (await session.users.ListUsers(ListUsersRequest())).users]
 
 
 async def _images(session: Session) -> Iterable[str]:
     from flota.v1.local_pb2 import ListImagesRequest
 
+    if not session.one_node:
+        from flota.cli.all_nodes import ask_all
+        from flota.v1.disks_pb2 import NodeDiskRequest
+
+        answers = await ask_all(session, lambda node_id: session.disks.ListImages(NodeDiskRequest(node_id=node_id)))
+        return [reference for _, one in answers.given for image in one.images for reference in image.references]
     answer = await session.agent.ListImages(ListImagesRequest())
     return [reference for image in answer.images for reference in image.references]
 
@@ -81,13 +66,6 @@ async def _volumes(session: Session) -> Iterable[str]:
     from flota.cli.volumes import of_all_nodes
 
     return [one.volume.name for one in await of_all_nodes(session)]
-
-
-async def _stacks(session: Session) -> Iterable[str]:
-    from flota.v1.control_pb2 import ListServicesRequest
-
-    answer = await session.control.ListServices(ListServicesRequest())
-    return [service.spec.annotations.labels.get("com.docker.stack.namespace", "") for service in answer.services]
 
 
 def _completer(ask: Callable[[Session], Awaitable[Iterable[str]]], ending: str = "") -> Completer:
@@ -111,17 +89,23 @@ def _asked(ctx: click.Context, ask: Callable[[Session], Awaitable[Iterable[str]]
         given = ctx.find_root().params
         session = Session(target_of(given.get("host") or "", given.get("context") or ""))
         try:
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(patience or (_PATIENCE_ELSEWHERE if session.elsewhere else _PATIENCE)):
                 await session.open(may_ask=False)
                 return await ask(session)
         finally:
             await session.close()
 
     try:
-        patience = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or _PATIENCE)
+        patience = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or 0)
         return asyncio.run(names())
     except Exception:  # noqa: BLE001 - whatever it is, a person who presses Tab cannot do anything about it
         return ()
+
+
+def contexts(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    from flota.client.contexts import DEFAULT, names
+
+    return [name for name in (DEFAULT, *names()) if name.startswith(incomplete)]
 
 
 def one_of(words: Sequence[str]) -> Completer:
@@ -129,13 +113,15 @@ def one_of(words: Sequence[str]) -> Completer:
     return lambda ctx, param, incomplete: [word for word in words if word.startswith(incomplete)]
 
 
-services = _completer(_services)
-scales = _completer(_services, ending="=")
+services = _completer(_named("service"))
+scales = _completer(_named("service"), ending="=")
 tasks = _completer(_tasks)
-nodes = _completer(_nodes)
-networks = _completer(_networks)
-secrets = _completer(_secrets)
-configs = _completer(_configs)
+nodes = _completer(_named("node"))
+networks = _completer(_named("network"))
+secrets = _completer(_named("secret"))
+configs = _completer(_named("config"))
 images = _completer(_images)
-stacks = _completer(_stacks)
+stacks = _completer(_named("stack"))
 volumes = _completer(_volumes)
+users = _completer(_users)
+services_and_stacks = _completer(_named("service", "stack"))

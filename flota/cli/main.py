@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import click
 
+from flota.cli import completion
 from flota.cli.failures import report
 from flota.cli.groups import Group, Lazy
 from flota.cli.screen import guarded
@@ -37,6 +38,7 @@ def _command(name: str, help: str, module: str | None = None) -> tuple[str, Lazy
 
 COMMANDS = dict(
     [
+        _command("status", "Show the swarm on one screen, and what needs attention"),
         _command("service", "Manage services: containers that the swarm keeps running"),
         _command("stack", "Manage stacks: applications deployed from Compose files"),
         _command("node", "Manage nodes, the machines of the swarm"),
@@ -47,6 +49,7 @@ COMMANDS = dict(
         _command("config", "Manage configuration files for services", "secrets"),
         _command("task", "Inspect tasks, their logs and processes"),
         ("exec", Lazy("flota.cli.commands.exec", "exec_command", "Run a command in a task's container")),
+        _command("logs", "Show the logs of a service, a stack or a task"),
         _command("volume", "Manage volumes on the nodes"),
         _command("attach", "Attach the terminal to a task's main process"),
         _command("stats", "Show the resource usage of tasks, live"),
@@ -57,6 +60,8 @@ COMMANDS = dict(
         _command("system", "Show the disk usage of nodes", "system_df"),
         _command("backup", "Back up the swarm's state, or restore it"),
         _command("upgrade", "Upgrade all nodes, one after the other"),
+        _command("context", "Manage contexts: the swarms that this command works with"),
+        _command("whoami", "Show who you are to the swarm, and what you may do"),
         _command("user", "Manage users, who have roles and certificates"),
         _command("audit", "Show the audit log: who changed what"),
         _command("login", "Log in to a registry"),
@@ -87,9 +92,15 @@ COMMANDS = dict(
     "-H",
     "--host",
     metavar="ADDRESS",
-    help=f"The daemon to talk to (FLOTA_HOST; default {DEFAULT_HOST}).",
+    help=f"The daemon to talk to, or tcp:// or ssh:// managers (FLOTA_HOST; default {DEFAULT_HOST}).",
 )
-@click.option("-c", "--context", metavar="NAME", help="The context to use (FLOTA_CONTEXT; flota context use).")
+@click.option(
+    "-c",
+    "--context",
+    metavar="NAME",
+    help="The context to use (FLOTA_CONTEXT; flota context use).",
+    shell_complete=completion.contexts,
+)
 @click.option(
     "--consistency",
     type=click.Choice(["linearizable", "stale"]),

@@ -25,7 +25,10 @@ EXIT_STATUSES = (
     ("*", "exec: that of the command that was run (126: it cannot be run, 127: it is not there)."),
 )
 ENVIRONMENT = (
-    ("FLOTA_HOST", "The daemon's socket (unix:///run/flota/flota.sock)."),
+    ("FLOTA_HOST", "The daemon's socket (unix:///run/flota/flota.sock), or tcp:// or ssh:// managers."),
+    ("FLOTA_CONTEXT", "The context to use instead of the current one."),
+    ("FLOTA_CREDENTIALS", "Managers, key and certificate in one value, from flota user create --ci."),
+    ("FLOTA_CERT_PATH", "The directory of a user's certificate, for tcp:// hosts."),
     ("FLOTA_DEBUG", "Print a traceback with every failure."),
     ("FLOTA_COMPLETION_SECONDS", "How long completion of names may ask the daemon (1)."),
     ("NO_COLOR", "No colours, whatever the output is."),

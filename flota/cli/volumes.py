@@ -12,6 +12,7 @@ import click
 
 from flota.cli.failures import CommandFailed
 from flota.client import lookup
+from flota.client.names import suggestion
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -36,6 +37,7 @@ async def of_this_node(session: Session, sizes: bool = False, name: str = "") ->
     """This node's volumes with all details; only those called `name`, if given."""
     from flota.v1.local_pb2 import ListVolumesRequest
 
+    session.require_one_node("choose one with --filter node=NODE")
     answer = await session.agent.ListVolumes(ListVolumesRequest(sizes=sizes, names=[name] if name else ()))
     hostname = (await session.info()).description.hostname
     return [Placed(volume, hostname, asked=True) for volume in answer.volumes]
@@ -100,6 +102,7 @@ async def create(session: Session, node: str, request: CreateVolumeRequest) -> s
     from flota.v1.volumes_pb2 import CreateNodeVolumeRequest
 
     if not node:
+        session.require_one_node("say which with --node")
         return (await session.agent.CreateVolume(request)).volume.name
     there = CreateNodeVolumeRequest(node_id=(await lookup.node(session, node)).id, request=request)
     return (await session.volumes.CreateVolume(there)).volume.name
@@ -117,21 +120,23 @@ async def remove(session: Session, node: str, name: str, force: bool) -> None:
     if node:
         await _remove_there(session, (await lookup.node(session, node)).id, name, force)
         return
-    try:
-        await session.agent.RemoveVolume(RemoveVolumeRequest(name=name))
-    except grpc.aio.AioRpcError as error:
-        if error.code() != grpc.StatusCode.NOT_FOUND:
-            raise
-        elsewhere = [one for one in await of_all_nodes(session) if one.volume.name == name]
-        if len(elsewhere) > 1:
-            nodes = ", ".join(one.node for one in elsewhere)
-            raise CommandFailed(
-                f"no such volume on this node: {name} (it is on {nodes}: say which with --node)"
-            ) from None
-        if elsewhere and elsewhere[0].node_id:
-            await _remove_there(session, elsewhere[0].node_id, name, force)
-        elif not force:
-            raise CommandFailed(f"no such volume: {name}") from None
+    if session.one_node:
+        try:
+            await session.agent.RemoveVolume(RemoveVolumeRequest(name=name))
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.NOT_FOUND:
+                raise
+        else:
+            return
+    there = await of_all_nodes(session)
+    elsewhere = [one for one in there if one.volume.name == name]
+    if len(elsewhere) > 1:
+        what = f"no such volume on this node: {name}" if session.one_node else f"several nodes have the volume {name}"
+        raise CommandFailed(f"{what} (it is on {', '.join(one.node for one in elsewhere)}: say which with --node)")
+    if elsewhere and elsewhere[0].node_id:
+        await _remove_there(session, elsewhere[0].node_id, name, force)
+    elif not force:
+        raise CommandFailed(f"no such volume: {name}{suggestion(name, (one.volume.name for one in there))}")
 
 
 async def _remove_there(session: Session, node_id: str, name: str, force: bool) -> None:

@@ -78,10 +78,16 @@ def load(name: str) -> Context:
             raise ValueError("a list of hosts is needed")
         address_of(",".join(hosts + learned))
     except FileNotFoundError:
-        raise Missing(f"no such context: {name} (flota context ls)") from None
+        raise _missing(name) from None
     except (ValueError, KeyError, TypeError, RecursionError, InvalidInput) as error:
         raise ClientError(f"{path} is damaged ({error}): flota context rm {name}, and add it again") from None
     return Context(name, tuple(hosts), tuple(learned))
+
+
+def _missing(name: str) -> Missing:
+    from flota.client.names import suggestion
+
+    return Missing(f"no such context: {name}{suggestion(name, [DEFAULT, *names()]) or ' (flota context ls)'}")
 
 
 def save(context: Context, files: Mapping[str, bytes] | None = None) -> None:
@@ -99,8 +105,10 @@ def remove(name: str) -> None:
     """Remove a context with its key. Raises Missing."""
     import shutil
 
+    if name == DEFAULT:
+        raise InvalidInput(f"the context {DEFAULT} is this machine's daemon, and cannot be removed")
     if not _directory(name).is_dir():
-        raise Missing(f"no such context: {name} (flota context ls)")
+        raise _missing(name)
     if current() == name:
         use(DEFAULT)
     shutil.rmtree(_directory(name))

@@ -1,5 +1,7 @@
 """Errors of the client. The text of each is written for the user."""
 
+import sys
+
 
 class ClientError(Exception):
     """The base of all errors of the client."""
@@ -31,3 +33,13 @@ class Conflict(Refused):
 
 class NotConverged(ClientError):
     """A service will not converge."""
+
+
+class NodeOnly(Refused):
+    """The request is for one node's own daemon, and the session is not with one."""
+
+
+def status_of(error: BaseException) -> str:
+    """The name of a failed call's status, such as NOT_FOUND; empty for other errors. Does not load gRPC."""
+    grpc = sys.modules.get("grpc")
+    return str(error.code().name) if grpc is not None and isinstance(error, grpc.aio.AioRpcError) else ""

@@ -137,6 +137,8 @@ async def _was_loaded(session: Session, name: ImageReference) -> bool:
 
     from flota.v1.local_pb2 import InspectImageRequest
 
+    if session.remote:
+        return False
     try:
         image = (await session.agent.InspectImage(InspectImageRequest(reference=name.familiar))).image
     except grpc.aio.AioRpcError:

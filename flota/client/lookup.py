@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, TypeVar
 
-from flota.client.errors import ClientError, Missing
+from flota.client.errors import ClientError, Missing, NodeOnly, status_of
+from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -19,25 +20,21 @@ T = TypeVar("T")
 _BATCH_SIZE = 20
 
 
-async def _asked(kind: str, wanted: str, call: Awaitable[T]) -> T:
-    import grpc
-
+async def _asked(session: Session, kind: str, wanted: str, call: Awaitable[T]) -> T:
     try:
         return await call
-    except grpc.aio.AioRpcError as error:
-        if error.code() == grpc.StatusCode.NOT_FOUND:
-            raise Missing(f"no such {kind}: {wanted}") from None
-        raise
+    except Exception as error:
+        if status_of(error) != "NOT_FOUND":
+            raise
+    raise Missing(f"no such {kind}: {wanted}{await suggestion_from(session, wanted, kind)}")
 
 
 async def every(session: Session, find: Callable[[Session, str], Awaitable[T]], wanted: Iterable[str]) -> list[T]:
     """The object for each of `wanted`, in order. Raises the first failure."""
-    import asyncio
-
     found: list[T] = []
     words = list(wanted)
     for start in range(0, len(words), _BATCH_SIZE):
-        found += await asyncio.gather(*(find(session, word) for word in words[start : start + _BATCH_SIZE]))
+        found += await session.gather(*(find(session, word) for word in words[start : start + _BATCH_SIZE]))
     return found
 
 
@@ -45,19 +42,16 @@ async def each(
     session: Session, find: Callable[[Session, str], Awaitable[T]], wanted: Iterable[str]
 ) -> tuple[list[T], list[str]]:
     """The objects found for `wanted`, in order, and an error line for each other one."""
-    import grpc
-
-    from flota.client.session import failure_of
 
     async def one(session: Session, word: str) -> T | str:
         try:
             return await find(session, word)
         except ClientError as failure:
             return str(failure)
-        except grpc.aio.AioRpcError as error:
-            if error.code() == grpc.StatusCode.UNAVAILABLE:
+        except Exception as error:
+            if status_of(error) in ("", "UNAVAILABLE"):
                 raise
-            return str(failure_of(error, session.host))
+            return str(session.failure(error))
 
     answers = await every(session, one, wanted)
     found = [answer for answer in answers if not isinstance(answer, str)]
@@ -69,7 +63,7 @@ async def service(session: Session, wanted: str) -> Service:
     from flota.v1.control_pb2 import GetServiceRequest
 
     request = GetServiceRequest(service_id=wanted)
-    return (await _asked("service", wanted, session.control.GetService(request))).service
+    return (await _asked(session, "service", wanted, session.control.GetService(request))).service
 
 
 async def node(session: Session, wanted: str) -> Node:
@@ -77,12 +71,13 @@ async def node(session: Session, wanted: str) -> Node:
     from flota.v1.control_pb2 import GetNodeRequest
 
     request = GetNodeRequest(node_id=await own_node_id(session) if wanted == "self" else wanted)
-    return (await _asked("node", wanted, session.control.GetNode(request))).node
+    return (await _asked(session, "node", wanted, session.control.GetNode(request))).node
 
 
 async def own_node_id(session: Session) -> str:
     """The id of the node whose daemon this is. Raises ClientError when it is in no swarm."""
-
+    if not session.one_node:
+        raise NodeOnly(f"name a node: {session.host} is a swarm, where no node is `self`")
     node_id = (await session.info()).node_id
     if not node_id:
         raise ClientError("this node is not part of a swarm (flota swarm init, flota swarm join)")
@@ -94,7 +89,7 @@ async def network(session: Session, wanted: str) -> Network:
     from flota.v1.control_pb2 import GetNetworkRequest
 
     request = GetNetworkRequest(network_id=wanted)
-    return (await _asked("network", wanted, session.control.GetNetwork(request))).network
+    return (await _asked(session, "network", wanted, session.control.GetNetwork(request))).network
 
 
 async def secret(session: Session, wanted: str) -> Secret:
@@ -102,7 +97,7 @@ async def secret(session: Session, wanted: str) -> Secret:
     from flota.v1.control_pb2 import GetSecretRequest
 
     request = GetSecretRequest(secret_id=wanted)
-    return (await _asked("secret", wanted, session.control.GetSecret(request))).secret
+    return (await _asked(session, "secret", wanted, session.control.GetSecret(request))).secret
 
 
 async def config(session: Session, wanted: str) -> Config:
@@ -110,7 +105,7 @@ async def config(session: Session, wanted: str) -> Config:
     from flota.v1.control_pb2 import GetConfigRequest
 
     request = GetConfigRequest(config_id=wanted)
-    return (await _asked("config", wanted, session.control.GetConfig(request))).config
+    return (await _asked(session, "config", wanted, session.control.GetConfig(request))).config
 
 
 async def task(session: Session, wanted: str) -> Task:
@@ -118,7 +113,7 @@ async def task(session: Session, wanted: str) -> Task:
     from flota.v1.control_pb2 import GetTaskRequest
 
     request = GetTaskRequest(task_id=wanted)
-    return (await _asked("task", wanted, session.control.GetTask(request))).task
+    return (await _asked(session, "task", wanted, session.control.GetTask(request))).task
 
 
 async def task_in_slot(session: Session, wanted: str) -> Task:
@@ -144,4 +139,5 @@ async def task_or_service(session: Session, wanted: str) -> Service | Task:
         try:
             return await task_in_slot(session, wanted)
         except Missing:
-            raise Missing(f"no such task or service: {wanted}") from None
+            near = await suggestion_from(session, wanted, "service")
+            raise Missing(f"no such task or service: {wanted}{near}") from None

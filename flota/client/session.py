@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
-from flota.client.errors import ClientError, Conflict, Forbidden, Missing, Refused, Unavailable
+from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeOnly, Refused, Unavailable, status_of
 from flota.client.targets import Target, target_of
 
 if TYPE_CHECKING:
@@ -114,6 +114,36 @@ class Session:
     def elsewhere(self) -> bool:
         """Whether the other end is another machine, over TLS or SSH."""
         return self.host.startswith((TCP, SSH))
+
+    @property
+    def one_node(self) -> bool:
+        """Whether "this node" has a meaning: not for a user's certificate, nor with several managers over SSH."""
+        return not self.elsewhere or (not self.remote and "," not in self.host)
+
+    def require_one_node(self, advice: str = "") -> None:
+        """For what must happen on a certain node. `advice` is the command's flag for naming one. Raises NodeOnly."""
+        if not self.one_node:
+            context = self.target.context
+            where = f"the context {context.name}" if context is not None else self.host
+            way = advice or "run it on that node, or over SSH: flota -H ssh://NODE ..."
+            raise NodeOnly(f"this is for a node itself, and {where} is a whole swarm: {way}")
+
+    async def gather(self, *calls: Awaitable[Any]) -> list[Any]:
+        """The answers of calls that do not depend on each other."""
+        import asyncio
+
+        return await asyncio.gather(*calls)
+
+    def failure(self, error: BaseException) -> ClientError:
+        """The typed error for gRPC's error of a failed call."""
+        failed = cast("grpc.aio.AioRpcError", error)
+        failure = failure_of(failed, self.host)
+        if self.remote and isinstance(failure, Unavailable):
+            from flota.client.renewal import expiry_of
+
+            if why := expiry_of(self.credentials.certificate):
+                return Forbidden(f"{why}: ask an admin for an invitation (flota user invite), or for new credentials")
+        return failure
 
     async def open(self, may_ask: bool = True) -> None:
         """Needed before the first call over SSH. `may_ask`: whether ssh may prompt. Raises Unavailable."""
@@ -218,6 +248,8 @@ class Session:
         """The local daemon's API."""
         from flota.v1.local_pb2_grpc import LocalStub
 
+        if self.remote:
+            self.require_one_node()
         return LocalStub(self.channel)
 
     @functools.cached_property
@@ -225,17 +257,19 @@ class Session:
         """The local worker's API."""
         from flota.v1.local_pb2_grpc import AgentStub
 
+        if self.remote:
+            self.require_one_node()
         return AgentStub(self.channel)
 
     @contextmanager
     def typed_errors(self) -> Iterator[None]:
         """Turn gRPC's error for a failed call within the block into a ClientError."""
-        import grpc
-
         try:
             yield
-        except grpc.aio.AioRpcError as error:
-            raise failure_of(error, self.host) from error
+        except Exception as error:
+            if not status_of(error):
+                raise
+            raise self.failure(error) from error
 
     async def close(self) -> None:
         """Close the channel, if there is one."""
@@ -257,9 +291,29 @@ async def connect(
     try:
         await session.open()
         with session.typed_errors():
-            yield session
+            async with _kept_current(session):
+                yield session
     finally:
         await session.close()
+
+
+@asynccontextmanager
+async def _kept_current(session: Session) -> AsyncIterator[None]:
+    """Renews a user's certificate beside the calls of the block."""
+    if not session.remote:
+        yield
+        return
+    import asyncio
+
+    from flota.client.renewal import keep_current
+
+    renewal = asyncio.create_task(keep_current(session))
+    try:
+        yield
+        await renewal
+    finally:
+        renewal.cancel()
+        await asyncio.gather(renewal, return_exceptions=True)
 
 
 def unreachable(host: str) -> ClientError | None:
@@ -299,6 +353,9 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
 
     details = error.details() or error.code().name.lower().replace("_", " ")
     if error.code() == grpc.StatusCode.UNAVAILABLE and _never_connected(details):
+        if host.startswith(TCP) and "verify" in details.lower():
+            why = "it is of another swarm, or the swarm's root was replaced twice since your certificate was last used"
+            return Unavailable(f"Cannot connect to {host}: {why} ({details})")
         if host.startswith(TCP):
             return Unavailable(f"Cannot connect to {host}: is it a manager, and its port open? ({details})")
         if host.startswith(SSH):

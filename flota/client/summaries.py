@@ -7,8 +7,9 @@ from dataclasses import dataclass
 
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api.values import word
+from flota.specs.service_tasks import awaits_restart
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.task_states import slot_name
+from flota.v1.task_states import short_name, slot_name
 from flota.v1.tasks_pb2 import TaskStats
 from flota.v1.types_pb2 import PortConfig
 
@@ -17,6 +18,18 @@ def display_name(task: Task, no_resolve: bool = False) -> str:
     """web.3, or web.NODE-ID for tasks of global services; with `no_resolve` the service's id in front."""
     service = task.service_id if no_resolve else task.service_annotations.name or task.service_id
     return f"{service}.{slot_name(task.slot) or task.node_id}"
+
+
+def state_word_of(task: Task) -> str:
+    """Its state, or "restarting" for the successor of a program that has ended."""
+    return "restarting" if awaits_restart(task) else short_name(task.status.state).lower()
+
+
+def waiting_note(task: Task) -> str:
+    """Why a task does not run yet. The worker's "prepared" would hide that its predecessor has crashed."""
+    if awaits_restart(task):
+        return task.decisions[0].text if task.decisions else "the task before it has ended"
+    return task.status.message
 
 
 def address_text(port: PortConfig) -> str:

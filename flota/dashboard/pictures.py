@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from flota.client.human import natural, seconds_of, short_image
-from flota.client.summaries import display_name, mode_words, ports_text
+from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
 from flota.specs.convergence import Convergence
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import FAILURES, last_result, state_word
 from flota.specs.service_tasks import at_rest, is_asleep, is_outdated, is_scheduled
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_terminal, is_wanted, short_name
+from flota.v1.task_states import is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
 
 if TYPE_CHECKING:
@@ -280,11 +280,11 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         id=task.id,
         name=display_name(task) if task.slot else f"{task.service_annotations.name}@{_name(nodes, task.node_id)}",
         look=look,
-        state="not ready" if look == "unready" else short_name(state).lower(),
+        state="not ready" if look == "unready" else state_word_of(task),
         hue=hue,
         service=service.spec.annotations.name,
         node=task.node_id,
-        note=task.status.error or (task.status.message if look in ("starting", "waiting") else ""),
+        note=task.status.error or (waiting_note(task) if look in ("starting", "waiting") else ""),
         since=seconds_of(task.status.timestamp),
         wanted=_is_to_run(task),
     )

@@ -12,7 +12,16 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from flota.specs.replicas import replicas_of
-from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_outdated, is_scheduled
+from flota.specs.service_tasks import (
+    at_rest,
+    awaits_restart,
+    given_up,
+    has_done_its_work,
+    is_idle,
+    is_job,
+    is_outdated,
+    is_scheduled,
+)
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.releases_pb2 import Gate
@@ -348,8 +357,8 @@ class Convergence:
         if not note and failed and not self._counts(task):
             last = max(failed.values(), key=lambda each: each.meta.version.index)
             note = f"{len(failed)} failed: {reason(last)}"
-        if task.desired_state < TaskState.TASK_STATE_RUNNING and task.status.state == TaskState.TASK_STATE_READY:
-            state = "ready"
+        if awaits_restart(task):
+            state = "restarting"
         name = str(task.slot) if task.slot else self._hostname(task)
         return TaskLine(name, state, _STEPS.get(task.status.state, 0), self._hostname(task) if task.slot else "", note)
 

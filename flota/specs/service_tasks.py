@@ -158,3 +158,9 @@ def at_rest(service: Service, tasks: Collection[Task]) -> dict[int | str, Task]:
 def _age(task: Task) -> tuple[int, int, int]:
     made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
     return made.seconds, made.nanos, task.meta.version.index
+
+
+def awaits_restart(task: Task) -> bool:
+    """Whether the task only waits to replace one that ended by itself. Its state READY is no good news then."""
+    waits = task.desired_state == TaskState.TASK_STATE_READY and task.status.state == TaskState.TASK_STATE_READY
+    return waits and task.restarts.attempts > 0 and not task.moves and not task.standby

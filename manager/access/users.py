@@ -91,7 +91,7 @@ class Users(users_pb2_grpc.UsersServicer):
             user = _add(cluster, request.name, request.role, request.stacks, now)
             chain = user_certificates.issue(cluster, user, request.csr, now, life)
             tx.update(cluster)
-            return CreateUserResponse(user=user, certificate=chain, root=roots_of(cluster))
+            return CreateUserResponse(user=user, certificate=chain, root=roots_of(cluster), managers=self._managers())
 
         return await self._store.update(create)
 
@@ -268,8 +268,10 @@ def _add(cluster: Cluster, name: str, role: "UserRole.ValueType", stacks: Sequen
 
 def _updated_stacks(user: User, request: UpdateUserRequest) -> set[str]:
     """`user` has the new role already. An empty set means all stacks, so it never comes about by removing."""
-    if request.all_stacks and (request.add_stacks or request.remove_stacks):
-        raise InvalidArgument("all stacks cannot be combined with stacks to add or remove")
+    if sum(map(bool, (request.all_stacks, request.stacks, request.add_stacks or request.remove_stacks))) > 1:
+        raise InvalidArgument("all stacks, a list of stacks, and stacks to add or remove exclude each other")
+    if request.stacks:
+        return set(request.stacks)
     if unknown := set(request.remove_stacks) - set(user.stacks):
         raise InvalidArgument.of("stack", min(unknown), f"user {user.name} is not limited to it")
     if request.all_stacks or user.role != UserRole.USER_ROLE_OPERATOR:

@@ -139,6 +139,7 @@ async def restore(
     )
     if found.encrypted:
         options.unlock_key = unlock_key_file.readline().strip() if unlock_key_file is not None else _asked()
+    session.require_one_node()
     answer = await session.local.Restore(_parts(options, file))
     if form:
         from flota.cli.output.objects import print_object

@@ -41,11 +41,14 @@ async def _findings(session: Session) -> list[Finding]:
     import grpc
 
     from flota.cli.doctor import machine, swarm
-    from flota.cli.doctor.finding import failure
+    from flota.cli.doctor.finding import failure, warning
     from flota.client.session import failure_of
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
     from flota.v1.types_pb2 import NodeRole
 
+    if session.elsewhere:
+        unchecked = warning("machine", "only the swarm is checked from here", "run flota doctor on each node, too")
+        return [unchecked, *await swarm.cluster(session)]
     here = machine.Machine()
     own: list[Finding] = []
     try:

@@ -9,12 +9,14 @@ import click
 
 from flota.cli import completion
 from flota.cli.batch import for_each
-from flota.cli.failures import CommandFailed
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
+from flota.cli.volume_options import node_option
+from flota.client import lookup
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import Image
@@ -42,6 +44,7 @@ _NONE = "<none>"
 )
 @click.option("-a", "--all", "_everything", is_flag=True, help="Only for Docker's sake: all are shown.", hidden=True)
 @click.option("--all-nodes", is_flag=True, help="List the images of all nodes.")
+@node_option
 @click.option("--digests", is_flag=True, help="Show digests.")
 @filter_option(*_FILTERS)
 @format_option
@@ -58,16 +61,23 @@ async def ls(
     quiet: bool,
     digests: bool,
     all_nodes: bool,
+    node: str,
     _everything: bool,
 ) -> None:
-    """List the images on this node, or on all."""
+    """List the images on this node, or on others; through a context, on all."""
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
     from flota.cli.all_nodes import Answers, ask_all
     from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import ListImagesRequest
 
-    if all_nodes:
+    if node and all_nodes:
+        raise BadFlag("--node and --all-nodes exclude each other")
+    all_nodes = all_nodes or not (node or session.one_node)
+    if node:
+        node_id = (await lookup.node(session, node)).id
+        answers = Answers([("", await session.disks.ListImages(NodeDiskRequest(node_id=node_id)))])
+    elif all_nodes:
         answers = await ask_all(session, lambda node_id: session.disks.ListImages(NodeDiskRequest(node_id=node_id)))
     else:
         answers = Answers([("", await session.agent.ListImages(ListImagesRequest()))])
@@ -133,6 +143,8 @@ async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
     import grpc
 
     from flota.v1.local_pb2 import RemoveImageRequest
+
+    session.require_one_node()
 
     async def remove(reference: str) -> str:
         try:

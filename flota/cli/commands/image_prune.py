@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.failures import BadFlag
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import confirmed, filter_option, force_option
 from flota.cli.session import Session, talks
 from flota.cli.times import moment
+from flota.cli.volume_options import node_option
+from flota.client import lookup
 
 _FILTERS = ("until", "label")
 
@@ -22,9 +25,16 @@ _FILTERS = ("until", "label")
 @click.option("--build-cache", is_flag=True, help="Remove the build cache, too.")
 @click.option("--all-nodes", is_flag=True, help="Prune on all nodes.")
 @force_option
+@node_option
 @talks
 async def prune(
-    session: Session, everything: bool, filters: tuple[str, ...], build_cache: bool, all_nodes: bool, force: bool
+    session: Session,
+    everything: bool,
+    filters: tuple[str, ...],
+    build_cache: bool,
+    all_nodes: bool,
+    force: bool,
+    node: str,
 ) -> None:
     """Remove images that no task on this node needs; without --all only those that have no name.
 
@@ -44,7 +54,12 @@ async def prune(
     what = "all images that no task needs" if everything else "all images without a name that no task needs"
     if build_cache:
         what += ", and the cache of builds,"
-    if not confirmed(f"This will remove {what} on {'every' if all_nodes else 'this'} node.", force):
+    if node and all_nodes:
+        raise BadFlag("--node and --all-nodes exclude each other")
+    if not (node or all_nodes):
+        session.require_one_node("say which with --node or --all-nodes")
+    place = "every node" if all_nodes else f"node {node}" if node else "this node"
+    if not confirmed(f"This will remove {what} on {place}.", force):
         return
 
     async def prune_there(node_id: str) -> PruneImagesResponse:
@@ -56,6 +71,8 @@ async def prune(
 
     if all_nodes:
         answers = await ask_all(session, prune_there)
+    elif node:
+        answers = Answers([("", await prune_there((await lookup.node(session, node)).id))])
     else:
         here = await session.agent.PruneImages(request)
         if build_cache:

@@ -53,14 +53,15 @@ async def login(
     if not secret:
         raise CommandFailed("the password is empty")
     auth = registry_auth.encoded({"username": user, "password": secret}, registry_auth.key_of(server))
-    await session.agent.CheckRegistryAuth(CheckRegistryAuthRequest(registry=server, registry_auth=auth))
+    if not session.remote:
+        await session.agent.CheckRegistryAuth(CheckRegistryAuthRequest(registry=server, registry_auth=auth))
     if not registry_auth.store(server, user, secret):
         click.echo(
             "Warning: the password is stored unencrypted in Docker's config.json; a credential helper would keep it "
             "(credsStore)",
             err=True,
         )
-    click.echo("Login Succeeded")
+    click.echo("Login stored, unchecked: only a node can try it" if session.remote else "Login Succeeded")
 
 
 @click.command(cls=Command, examples=["flota logout registry:5000"])

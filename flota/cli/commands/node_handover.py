@@ -31,6 +31,7 @@ async def handover(session: Session, limit: str, cancel: bool) -> None:
 
     request = HandOverRequest(cancel=cancel)
     request.patience.FromNanoseconds(int(read_flag("timeout", parse_duration, limit)))
+    session.require_one_node()
     done = await session.agent.HandOver(request)
     if cancel:
         return

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client.names import no_such_stack
 
 
 @click.command(cls=Command, examples=["flota stack export shop > compose.yml"])
@@ -25,7 +25,7 @@ async def export(session: Session, name: str) -> None:
 
     there = await inventory(session, name)
     if not there.services:
-        raise CommandFailed(f"nothing found in stack: {name}")
+        raise await no_such_stack(session, name)
     networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
     specs = [service.spec for service in there.services.values()]
     made = exporting.export(name, specs, {network.id: network for network in networks}, there.configs)

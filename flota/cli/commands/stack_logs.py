@@ -8,9 +8,9 @@ import click
 
 from flota.cli import completion
 from flota.cli.commands.service_logs import log_options, show_logs
-from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client.names import no_such_stack
 
 
 @click.command(cls=Command, examples=["flota stack logs shop", "flota stack logs --follow --tail 20 shop"])
@@ -26,6 +26,6 @@ async def logs(session: Session, /, name: str, **flags: Any) -> None:
 
     services = await services_of(session, name)
     if not services:
-        raise CommandFailed(f"nothing found in stack: {name}")
+        raise await no_such_stack(session, name)
     largest = max(service.spec.replicated.replicas for service in services)
     await show_logs(session, service_ids=[service.id for service in services], largest=largest, stack=name, **flags)

@@ -11,6 +11,7 @@ from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, talks
+from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
 _MODES = ("replicated", "global", "replicated-job", "global-job")
@@ -71,7 +72,7 @@ async def services(
         and wanted.equals("mode", mode_words(service).replace(" ", "-"))
     ]
     if not found:
-        click.echo(f"Nothing found in stack: {name}", err=True)
+        click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
         return
     request = ListServiceStatusesRequest(service_ids=[service.id for service in found])
     statuses = (await session.control.ListServiceStatuses(request)).statuses

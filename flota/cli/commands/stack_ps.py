@@ -5,12 +5,12 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.failures import CommandFailed
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, talks
 from flota.cli.task_filters import check_states, passes
+from flota.client.names import no_such_stack
 
 _FILTERS = ("id", "name", "node", "desired-state")
 
@@ -48,7 +48,7 @@ async def ps(
 
     services = await services_of(session, name)
     if not services:
-        raise CommandFailed(f"nothing found in stack: {name}")
+        raise await no_such_stack(session, name)
     tasks = await tasks_of(session, [service.id for service in services])
     names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
     print_tasks([task for task in tasks if passes(task, wanted, names)], names, form, quiet, no_trunc, no_resolve)

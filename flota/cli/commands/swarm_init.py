@@ -65,6 +65,7 @@ async def init(session: Session, /, form: str | None, **flags: Any) -> None:
     if flags["ca_cert"]:
         request.spec.ca.signing_certificate = read_content(flags["ca_cert"], "root", _LARGEST_PEM)
         request.spec.ca.signing_key = read_content(flags["ca_key"], "root", _LARGEST_PEM)
+    session.require_one_node()
     answer = await session.local.Init(request)
     for warning in answer.warnings:
         session.warn(warning)

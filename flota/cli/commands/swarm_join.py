@@ -52,6 +52,7 @@ async def join(
     from flota.v1.local_pb2 import JoinRequest
     from flota.v1.types_pb2 import NodeAvailability
 
+    session.require_one_node()
     answer = await session.local.Join(
         JoinRequest(
             token=_token(token, token_file),
@@ -96,5 +97,6 @@ async def leave(session: Session, force: bool) -> None:
     """Make this node leave its swarm; its tasks stop."""
     from flota.v1.local_pb2 import LeaveRequest
 
+    session.require_one_node()
     await session.local.Leave(LeaveRequest(force=force))
     click.echo("Node left the swarm.")

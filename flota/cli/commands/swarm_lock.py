@@ -20,6 +20,7 @@ async def unlock(session: Session) -> None:
     """Unlock this manager after a restart. Prompts for the unlock key, or reads it from standard input."""
     from flota.v1.local_pb2 import InfoRequest, InfoResponse, UnlockRequest
 
+    session.require_one_node()
     info = await session.local.Info(InfoRequest())
     if info.state == InfoResponse.STATE_INACTIVE:
         raise CommandFailed("This node is not part of a swarm")

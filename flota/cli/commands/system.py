@@ -27,6 +27,23 @@ def _client() -> dict[str, str]:
     }
 
 
+async def _info(session: Session) -> InfoResponse:
+    """The daemon's answer; for a user's certificate, what the swarm knows of its leader."""
+    from flota.v1.control_pb2 import ListNodesRequest
+    from flota.v1.local_pb2 import InfoRequest, InfoResponse
+
+    if not session.remote:
+        return await session.local.Info(InfoRequest())
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    managers = [node for node in nodes if node.HasField("manager_status")]
+    node = max(managers or nodes, key=lambda one: one.manager_status.leader)
+    info = InfoResponse(state=InfoResponse.STATE_ACTIVE, role=node.role, node_id=node.id, description=node.description)
+    info.version, info.node_address = node.description.engine.version, node.status.address
+    for one in managers:
+        info.managers.add(node_id=one.id, address=one.manager_status.address)
+    return info
+
+
 def _architecture(machine: str) -> str:
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)
 
@@ -38,12 +55,10 @@ async def version(session: Session, form: str | None) -> None:
     """Show the versions of this command and of the daemon."""
     import grpc
 
-    from flota.v1.local_pb2 import InfoRequest
-
     server: dict[str, str] | None = None
     failure: ClientError | None = None
     try:
-        info = await session.local.Info(InfoRequest())
+        info = await _info(session)
     except grpc.aio.AioRpcError as error:
         failure = failure_of(error, session.host)
     else:
@@ -77,14 +92,17 @@ async def version(session: Session, form: str | None) -> None:
 @inspect_format_option
 @talks
 async def info(session: Session, form: str | None) -> None:
-    """Show this node, its place in the swarm, and the swarm."""
+    """Show this node, its place in the swarm, and the swarm. With a user's certificate the node is the leader."""
     import grpc
 
-    from flota.v1.local_pb2 import InfoRequest, InfoResponse
+    from flota.v1.local_pb2 import InfoResponse
     from flota.v1.types_pb2 import NodeRole
 
-    answer = await session.local.Info(InfoRequest())
+    answer = await _info(session)
     shape = _node_shape(answer)
+    if session.remote:
+        # Only the node itself knows these.
+        shape |= dict.fromkeys(("Containers", "ContainersRunning", "Images"))
     failure: ClientError | None = None
     if answer.state == InfoResponse.STATE_ACTIVE and answer.role == NodeRole.NODE_ROLE_MANAGER:
         try:
@@ -164,8 +182,9 @@ def _lines(shape: dict[str, Any]) -> str:
     lines.title("Client")
     lines.field("Version", _client()["Version"], 1)
     lines.title("Server")
-    lines.field("Containers", shape["ContainersRunning"], 1)
-    lines.field("Images", shape["Images"], 1)
+    if shape["Images"] is not None:
+        lines.field("Containers", shape["ContainersRunning"], 1)
+        lines.field("Images", shape["Images"], 1)
     lines.field("Server Version", shape["ServerVersion"], 1)
     lines.some("Runtime", f"{shape['DefaultRuntime']} {shape['RuntimeVersion']}".strip(), 1)
     lines.field("Swarm", swarm["LocalNodeState"], 1)

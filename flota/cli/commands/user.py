@@ -5,19 +5,25 @@ from __future__ import annotations
 import os
 import secrets
 import shlex
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import click
 
+from flota.cli import completion
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
 from flota.cli.options import format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
+from flota.client.addresses import TCP, address_of, machines_of
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.serialization.pkcs12 import PKCS12PrivateKeyTypes
+    from google.protobuf.duration_pb2 import Duration
+
+    from flota.v1.users_pb2 import User
 
 ROLES = ("viewer", "operator", "admin")
 _COLUMNS = (
@@ -28,10 +34,46 @@ _COLUMNS = (
     Column("Expires", "EXPIRES"),
 )
 _LAZY = {
+    "invite": Lazy("flota.cli.commands.user_invite", "invite", "Invite a user, whose key is made on their machine"),
+    "update": Lazy("flota.cli.commands.user_invite", "update", "Change a user's role and stacks"),
     "create": Lazy("flota.cli.commands.user", "create", "Create a user, with a certificate"),
     "ls": Lazy("flota.cli.commands.user", "ls", "List the users"),
     "rm": Lazy("flota.cli.commands.user", "rm", "Remove users"),
 }
+# A certificate in a variable cannot be renewed in place.
+_LIFE_FOR_CI = "8760h"
+
+
+def _managers(ctx: click.Context, param: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(one for text in given for one in machines_of(address_of(TCP + text.removeprefix(TCP))))
+
+
+manager_option = click.option(
+    "--manager",
+    "managers",
+    multiple=True,
+    metavar="HOST[:PORT]",
+    callback=_managers,
+    help="Address at which the user reaches a manager, beside the managers' own.",
+)
+
+
+def managers_for_others(session: Session, given: Iterable[str], advertised: Iterable[str]) -> tuple[str, ...]:
+    """Addresses that are known to work from outside come first."""
+    return tuple(dict.fromkeys((*given, *(machines_of(session.host) if session.remote else ()), *advertised)))
+
+
+def duration_of(expires: str | None) -> Duration | None:
+    """The value of --expires. Raises BadFlag."""
+    from google.protobuf.duration_pb2 import Duration
+
+    from flota.specs.errors import BadValue
+    from flota.specs.syntax.units import NANO, parse_duration
+
+    try:
+        return None if expires is None else Duration(seconds=parse_duration(expires) // NANO)
+    except BadValue as error:
+        raise BadFlag(error.of("--expires")) from None
 
 
 @click.group(cls=Group, lazy=_LAZY)
@@ -44,6 +86,7 @@ def user() -> None:
     examples=[
         "flota user create ann --role operator",
         "flota user create ben --role operator --stack shop",
+        "flota user create deploy --role operator --stack shop --ci",
         "flota user create ann --role viewer --browser",
         "flota user create ann --role viewer --request ann.csr certificates/ann",
         "flota user create ann --role admin && FLOTA_CERT_PATH=ann flota --host tcp://manager1 node ls",
@@ -57,6 +100,9 @@ def user() -> None:
     help="Certificate request (PEM) for a key that the user made.",
 )
 @click.option("--browser", is_flag=True, help="Also browser.p12, to import into a browser, and its password.")
+@click.option("--ci", is_flag=True, help="Print one value for the secret variable FLOTA_CREDENTIALS; write no files.")
+@click.option("--expires", metavar="DURATION", help="Life of the certificate (as of nodes; with --ci a year).")
+@manager_option
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False, path_type=Path))
 @talks
@@ -68,19 +114,38 @@ async def create(
     stacks: tuple[str, ...],
     request: Path | None,
     browser: bool,
+    ci: bool,
+    expires: str | None,
+    managers: tuple[str, ...],
 ) -> None:
     """Create a user. DIR (the user's name) gets ca.pem, cert.pem and, without --request, a new key.pem."""
     if browser and request is not None:
         raise BadFlag("--browser cannot be combined with --request: browser.p12 contains the private key")
+    if ci and (browser or request is not None or directory is not None):
+        raise BadFlag("--ci cannot be combined with --browser, --request or DIR: it writes no files")
+    if managers and not ci:
+        raise BadFlag("--manager needs --ci")
     from flota.rpc.auth.key_requests import create_request
     from flota.v1.users_pb2 import CreateUserRequest, UserRole
 
     place = directory or Path(name)
-    if place.exists() and any(place.iterdir()):
+    if not ci and place.exists() and any(place.iterdir()):
         raise CommandFailed(f"{place} is not empty: name another directory")
     csr, key = _asked(request) if request is not None else create_request()
     wanted = UserRole.Value(f"USER_ROLE_{role.upper()}")
-    answer = await session.users.CreateUser(CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks))
+    life = duration_of(expires or (_LIFE_FOR_CI if ci else None))
+    if life is not None:
+        await _check_level(session)
+    answer = await session.users.CreateUser(
+        CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life)
+    )
+    if ci:
+        from flota.client.credentials import Credentials, pack
+
+        address = TCP + ",".join(managers_for_others(session, managers, answer.managers))
+        click.echo(pack(address, Credentials(answer.root, answer.certificate, key)))
+        click.echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {_end(answer.user)}.", err=True)
+        return
     _write(place, {"ca.pem": answer.root, "cert.pem": answer.certificate, "key.pem": key})
     click.echo(place)
     if browser:
@@ -90,6 +155,22 @@ async def create(
     if key:
         # On standard error: scripts read only the directory, from standard output.
         click.echo(docker_context(name, place, (await session.info()).docker_address), err=True)
+
+
+async def _check_level(session: Session) -> None:
+    """Managers of earlier releases would ignore the life, and name no managers."""
+    from flota.v1.control_pb2 import GetClusterRequest
+
+    if (await session.control.GetCluster(GetClusterRequest())).cluster.feature_level < 4:
+        raise CommandFailed("--ci and --expires need feature level 4: upgrade flota on all managers")
+
+
+def _end(user: User) -> str:
+    import time
+
+    if user.HasField("expires_at"):
+        return f"{user.expires_at.ToDatetime():%Y-%m-%d}"
+    return "invited" if user.invitation.expires_at.seconds > time.time() else "no certificate"
 
 
 def docker_context(name: str, place: Path, address: str) -> str:
@@ -142,7 +223,7 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
             "Role": UserRole.Name(user.role).removeprefix("USER_ROLE_").lower(),
             "Stacks": ", ".join(user.stacks),
             "Created": f"{user.created_at.ToDatetime():%Y-%m-%d}",
-            "Expires": f"{user.expires_at.ToDatetime():%Y-%m-%d}",
+            "Expires": _end(user),
         }
         for user in users
     ]
@@ -150,7 +231,7 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
 
 
 @click.command(cls=Command, examples=["flota user rm ann"])
-@click.argument("names", metavar="NAME...", nargs=-1, required=True)
+@click.argument("names", metavar="NAME...", nargs=-1, required=True, shell_complete=completion.users)
 @talks
 async def rm(session: Session, names: tuple[str, ...]) -> None:
     """Remove users. Every manager refuses them at once."""

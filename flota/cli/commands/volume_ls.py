@@ -18,6 +18,7 @@ from flota.cli.volume_options import node_option
 from flota.cli.volumes import Placed
 from flota.client import lookup
 from flota.client.errors import Missing
+from flota.client.names import suggestion
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))
@@ -141,16 +142,20 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
 
 async def _find(session: Session, name: str, node_id: str) -> Placed:
     """The volume on `node`; if that is empty, this node's, or else the first on any node."""
-    if not node_id:
+    if not node_id and session.one_node:
         for one in await volumes.of_this_node(session, True, name):
             return one
-    reported = [one for one in await volumes.of_all_nodes(session) if one.volume.name == name]
+    there = await volumes.of_all_nodes(session)
+    reported = [one for one in there if one.volume.name == name]
     for one in reported:
         if not node_id or one.node_id == node_id:
             for answered in await volumes.asked_of(session, [one], True, name):
                 return answered
     where = ", ".join(one.node for one in reported)
-    raise Missing(f"no such volume: {name}" + (f" (it is on {where})" if where else ""))
+    raise Missing(
+        f"no such volume: {name}"
+        + (f" (it is on {where})" if where else suggestion(name, (one.volume.name for one in there)))
+    )
 
 
 def _shape(one: Placed) -> dict[str, Any]:

@@ -62,6 +62,8 @@ async def prune(
     if node and all_nodes:
         raise BadFlag("--node and --all-nodes exclude each other")
     request = PruneVolumesRequest(labels=Filters(filters, ("label",)).label_map("label"), all=everything)
+    if not (node or all_nodes):
+        session.require_one_node("say which with --node or --all-nodes")
     where = "every node" if all_nodes else f"node {node}" if node else "this node"
     kind = "volumes" if everything else "anonymous volumes"
     if not confirmed(f"This will remove all {kind} on {where} that nothing uses.", force):

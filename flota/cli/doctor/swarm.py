@@ -117,7 +117,7 @@ async def cluster(session: Session) -> list[Finding]:
     return [
         *nodes_found(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
-        *(await route_findings(session, nodes) if any(map(_asks_for_routes, services)) else ()),
+        *(await route_findings(session, nodes) if any(map(asks_for_routes, services)) else ()),
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *volumes_on_loss(stored, services),
@@ -200,7 +200,7 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
         yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
 
 
-def _asks_for_routes(service: Service) -> bool:
+def asks_for_routes(service: Service) -> bool:
     from flota.specs.syntax.traefik import traefik_labels
 
     return bool(service.spec.routes or traefik_labels(service.spec))

@@ -13,6 +13,7 @@ from collections.abc import Container, Iterable, Mapping
 from flota.cli.output.tables import Column, print_rows
 from flota.client.human import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
+from flota.specs.service_tasks import awaits_restart
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import PortConfig, TaskState
@@ -92,11 +93,12 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
 
 
 def _backoff(task: Task) -> str:
-    """For a task that waits longer than its restart delay, as those before it ended soon after their start."""
-    if not task.restarts.backoff or task.desired_state != TaskState.TASK_STATE_READY:
+    """For a task that waits to replace one that has ended; with backoff, longer than its restart delay."""
+    backoff = task.restarts.backoff and task.desired_state == TaskState.TASK_STATE_READY
+    if not backoff and not awaits_restart(task):
         return ""
     left = max(0, math.ceil(task.not_before.ToNanoseconds() / 1e9 - time.time()))
-    return f" (crash loop, backoff: starts in {left}s)"
+    return f" (crash loop, backoff: starts in {left}s)" if backoff else f" (restarting: starts in {left}s)"
 
 
 def _port(port: PortConfig) -> str:

@@ -10,5 +10,17 @@ from flota.rpc.auth.tokens import key_pem
 def create_request() -> tuple[bytes, bytes]:
     """PEM of the request and of the key."""
     key = ec.generate_private_key(ec.SECP256R1())
+    return _request(key), key_pem(key)
+
+
+def request_for(pem: bytes) -> bytes:
+    """PEM of a request for a key that exists. Raises ValueError."""
+    key = serialization.load_pem_private_key(pem, None)
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ValueError("an elliptic curve key is needed")
+    return _request(key)
+
+
+def _request(key: ec.EllipticCurvePrivateKey) -> bytes:
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
-    return request.public_bytes(serialization.Encoding.PEM), key_pem(key)
+    return request.public_bytes(serialization.Encoding.PEM)

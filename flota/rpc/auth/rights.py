@@ -22,7 +22,7 @@ Control/ListRoutes NodeDisks/ListImages VolumeMoves/ListVolumeMoves
 VolumeCopies/ListHomes
 Backups/ListBackupTargets Backups/ListBackupStatuses
 Control/Watch Control/Events Logs/SubscribeLogs Tasks/Top Tasks/Stats Users/HoldRight
-Users/GetCaller Users/RenewCertificate
+Control/ListProblems Users/GetCaller Users/RenewCertificate
 """
 # The handler of each must check the stacks of its caller: manager/access/permissions.py.
 _OPERATOR = """

@@ -69,11 +69,6 @@ async def each(things: Iterable[T]) -> AsyncIterator[T]:
             await asyncio.sleep(0)
 
 
-def watched_services(store: Store) -> AsyncIterator[Service]:
-    """All but those with `--notify off`."""
-    return each(service for service in store.services if not service.spec.muted)
-
-
 async def lost_nodes(store: Store, now: float) -> AsyncIterator[Condition]:
     """A node that left the swarm, or was drained while it still answered, is not lost."""
     async for node in each(store.nodes):
@@ -87,7 +82,7 @@ async def lost_nodes(store: Store, now: float) -> AsyncIterator[Condition]:
 
 
 async def short_services(store: Store, now: float) -> AsyncIterator[Condition]:
-    async for service in watched_services(store):
+    async for service in each(store.services):
         if is_job(service) or is_idle(service):
             continue
         tasks = store.tasks.by("service", service.id)
@@ -109,7 +104,7 @@ async def short_services(store: Store, now: float) -> AsyncIterator[Condition]:
 
 async def failed_deploys(store: Store, now: float) -> AsyncIterator[Condition]:
     """Until a later update completes. A rollback or pause by hand is no failure."""
-    async for service in watched_services(store):
+    async for service in each(store.services):
         status, name = service.update_status, service.spec.annotations.name
         if status.failure and _is_of_commit(store, service):
             yield Condition(service.id, unknown=True)
@@ -146,7 +141,7 @@ def _is_of_commit(store: Store, service: Service) -> bool:
 
 async def failed_runs(store: Store, now: float) -> AsyncIterator[Condition]:
     """Until a later run succeeds: a job that fails every minute is reported once."""
-    async for service in watched_services(store):
+    async for service in each(store.services):
         if not is_job(service) or service.spec.stopped:
             continue
         if is_scheduled(service):
@@ -182,8 +177,7 @@ def _run_trouble(service: Service, now: float) -> str:
 async def failed_backups(store: Store, now: float) -> AsyncIterator[Condition]:
     """Failed or overdue, of volumes and of the swarm, until one succeeds."""
     async for status in each(store.backup_statuses):
-        service = store.services.by_name(status.service)
-        if (text := backup_status.trouble(status)) and not (service is not None and service.spec.muted):
+        if text := backup_status.trouble(status):
             yield Condition(status.id, text)
 
 
@@ -212,7 +206,7 @@ async def copies_behind(store: Store, now: float) -> AsyncIterator[Condition]:
     async for home in each(store.volume_homes.by("copied", ANY_COPIED)):
         if home.copy_trouble:
             yield Condition(home.id, f"the copies of volume {home.name} are behind: {home.copy_trouble}")
-    async for service in watched_services(store):
+    async for service in each(store.services):
         if service.only_copies:
             yield Condition(service.id, only_copy_warnings(service)[0])
 
@@ -229,13 +223,20 @@ CHECKS: dict[str, Check] = {
 }
 
 
-async def look(store: Store, now: float, topics: Collection[str]) -> dict[str, Condition]:
-    """The conditions of these topics, by TOPIC/SUBJECT."""
+async def look(store: Store, now: float, topics: Collection[str], with_muted: bool = False) -> dict[str, Condition]:
+    """The conditions of these topics, by TOPIC/SUBJECT. `with_muted`: also of services with `--notify off`."""
     found: dict[str, Condition] = {}
     for topic, check in CHECKS.items():
         if topic in topics:
             found |= {f"{topic}/{condition.subject}": condition async for condition in check(store, now)}
-    return found
+    return {key: one for key, one in found.items() if with_muted or not _is_muted(store, one.subject)}
+
+
+def _is_muted(store: Store, subject: str) -> bool:
+    """The subject of a service's condition begins with the id of the service, or is that of its backup's status."""
+    backup = store.backup_statuses.get(subject)
+    service = store.services.by_name(backup.service) if backup else store.services.get(subject.partition(" ")[0])
+    return service is not None and service.spec.muted
 
 
 def _name(node: Node) -> str:

@@ -134,6 +134,11 @@ class ControlStub:
                 request_serializer=flota_dot_v1_dot_control__pb2.ListServiceStatusesRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ListServiceStatusesResponse.FromString,
                 _registered_method=True)
+        self.ListProblems = channel.unary_unary(
+                '/flota.v1.Control/ListProblems',
+                request_serializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
+                _registered_method=True)
         self.ExplainService = channel.unary_unary(
                 '/flota.v1.Control/ExplainService',
                 request_serializer=flota_dot_v1_dot_control__pb2.ExplainServiceRequest.SerializeToString,
@@ -448,6 +453,13 @@ class ControlServicer:
 
     def ListServiceStatuses(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListProblems(self, request, context):
+        """What notifiers would report now, without their delays, and also of muted services.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -786,6 +798,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListServiceStatuses,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ListServiceStatusesRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ListServiceStatusesResponse.SerializeToString,
+            ),
+            'ListProblems': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListProblems,
+                    request_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.SerializeToString,
             ),
             'ExplainService': grpc.unary_unary_rpc_method_handler(
                     servicer.ExplainService,
@@ -1496,6 +1513,33 @@ class Control:
             '/flota.v1.Control/ListServiceStatuses',
             flota_dot_v1_dot_control__pb2.ListServiceStatusesRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ListServiceStatusesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListProblems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/ListProblems',
+            flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
+            flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -59,6 +59,8 @@ class ControlStub:
     RemoveService: _grpc.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]
     ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
+    ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
+    """What notifiers would report now, without their delays, and also of muted services."""
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
     GetServiceHistory: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]
     RebalanceServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceServicesRequest, _control_pb2.RebalanceServicesResponse]
@@ -128,6 +130,8 @@ class ControlAsyncStub(ControlStub):
     RemoveService: _aio.UnaryUnaryMultiCallable[_control_pb2.RemoveServiceRequest, _control_pb2.RemoveServiceResponse]  # type: ignore[assignment]
     ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
+    ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
+    """What notifiers would report now, without their delays, and also of muted services."""
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
     GetServiceHistory: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]  # type: ignore[assignment]
     RebalanceServices: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceServicesRequest, _control_pb2.RebalanceServicesResponse]  # type: ignore[assignment]
@@ -308,6 +312,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListServiceStatusesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListServiceStatusesResponse, _abc.Awaitable[_control_pb2.ListServiceStatusesResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListProblems(
+        self,
+        request: _control_pb2.ListProblemsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.ListProblemsResponse, _abc.Awaitable[_control_pb2.ListProblemsResponse]]:
+        """What notifiers would report now, without their delays, and also of muted services."""
 
     @_abc_1.abstractmethod
     def ExplainService(

@@ -212,22 +212,28 @@ class CreateUserResponse(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     ROOT_FIELD_NUMBER: _builtins.int
+    MANAGERS_FIELD_NUMBER: _builtins.int
     certificate: _builtins.bytes
     """PEM: the certificate and its chain."""
     root: _builtins.bytes
     """PEM: what the user knows managers by."""
     @_builtins.property
     def user(self) -> Global___User: ...
+    @_builtins.property
+    def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """host:port of each."""
+
     def __init__(
         self,
         *,
         user: Global___User | None = ...,
         certificate: _builtins.bytes = ...,
         root: _builtins.bytes = ...,
+        managers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "root", b"root", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "managers", b"managers", "root", b"root", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -359,6 +365,7 @@ class UpdateUserRequest(_message.Message):
     ADD_STACKS_FIELD_NUMBER: _builtins.int
     REMOVE_STACKS_FIELD_NUMBER: _builtins.int
     ALL_STACKS_FIELD_NUMBER: _builtins.int
+    STACKS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
     """Unspecified = as it is. A user who stops being an operator loses the stacks."""
@@ -370,6 +377,10 @@ class UpdateUserRequest(_message.Message):
     def remove_stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The last one cannot be removed: that would give the operator all stacks."""
 
+    @_builtins.property
+    def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If any: these in place of the user's."""
+
     def __init__(
         self,
         *,
@@ -378,10 +389,11 @@ class UpdateUserRequest(_message.Message):
         add_stacks: _abc.Iterable[_builtins.str] | None = ...,
         remove_stacks: _abc.Iterable[_builtins.str] | None = ...,
         all_stacks: _builtins.bool = ...,
+        stacks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_stacks", b"add_stacks", "all_stacks", b"all_stacks", "name", b"name", "remove_stacks", b"remove_stacks", "role", b"role"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_stacks", b"add_stacks", "all_stacks", b"all_stacks", "name", b"name", "remove_stacks", b"remove_stacks", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,193 @@
+"""`flota context`: the swarms that this command line works with."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import BadFlag, CommandFailed, fail_with
+from flota.cli.groups import Command, Group
+from flota.cli.options import format_option, quiet_option
+from flota.cli.output.tables import Column, print_rows
+from flota.cli.session import warn
+from flota.client import contexts, credentials
+from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
+from flota.client.contexts import Context
+from flota.client.errors import ClientError, Unavailable
+from flota.client.session import connect
+from flota.client.targets import Target, target_of
+
+_COLUMNS = (Column("Name", "NAME"), Column("Managers", "MANAGERS"))
+
+
+@click.group(cls=Group, aliases={"create": "add"})
+def context() -> None:
+    """Manage contexts: the swarms that this command line works with, from any machine."""
+
+
+@context.command(
+    cls=Command,
+    short_help="Add a swarm, by SSH, an invitation or a certificate",
+    examples=[
+        "flota context add prod ssh://root@m1 ssh://root@m2 ssh://root@m3",
+        "flota context add prod FLTINV-1-...",
+        "flota context add prod - < invitation.txt",
+        "flota context add prod --cert-path ann tcp://m1",
+    ],
+)
+@click.option(
+    "--cert-path",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="With tcp://: the directory that `flota user create` made (FLOTA_CERT_PATH).",
+)
+@click.option(
+    "--use/--no-use", default=None, help="Use it at once (default: if it is the first, and no daemon is here)."
+)
+@click.argument("words", nargs=-1, required=True, metavar="NAME MANAGER...|INVITATION")
+def add(words: tuple[str, ...], cert_path: Path | None, use: bool | None) -> None:
+    """Add a context, after checking that its swarm answers.
+
+    MANAGER is ssh://[USER@]HOST[:PORT], for root or a user with sudo, or tcp://HOST[:PORT], for a user's certificate.
+    With an INVITATION (- reads it from standard input) the key is made here. Commands go to the first manager that
+    answers; with a certificate, the swarm's other managers are learned.
+    """
+    import asyncio
+
+    from flota.client.invitations import PREFIX, Invitation
+
+    words = tuple(sys.stdin.readline(1 << 16).strip() if word == "-" else word for word in words)
+    lines = [word for word in words if word.startswith(PREFIX)]
+    invitation = Invitation.parse(lines[0]) if lines else None
+    others = [word for word in words if word not in lines]
+    name = others.pop(0) if others and "://" not in others[0] else ""
+    if invitation is not None and not name:
+        name = "swarm"
+    if not name or not (others or invitation) or not all(word.startswith((SSH, TCP)) for word in others):
+        raise BadFlag("a name is needed, and then ssh://[USER@]HOST, tcp://HOST or an invitation")
+    address = address_of(",".join([*others, *(TCP + one for one in (invitation.managers if invitation else ()))]))
+    scheme = SSH if address.startswith(SSH) else TCP
+    if cert_path is not None and (invitation is not None or scheme == SSH):
+        raise BadFlag("--cert-path is for tcp:// managers without an invitation")
+    contexts.check_free(name)
+    new = Context(name, tuple(scheme + one for one in dict.fromkeys(machines_of(address))))
+    if use is None:
+        use = not contexts.names() and not os.path.exists(socket_path(DEFAULT_HOST))
+    if scheme == SSH:
+        asyncio.run(_check_managers(new))
+        contexts.save(new)
+    elif invitation is not None:
+        from flota.client.invitations import accept
+
+        # The invitation works once: first make sure that its result can be stored.
+        contexts.replace_file(new.directory / "key.pem", b"")
+        try:
+            _, made = asyncio.run(accept(invitation._replace(managers=tuple(machines_of(new.address)))))
+        except ClientError:
+            contexts.remove(name)
+            raise
+        contexts.save(new, made.files)
+    else:
+        given = credentials.read(cert_path or Target(address).certificates, address)
+        asyncio.run(_check_user(Target(address, credentials=credentials.pack(address, given))))
+        contexts.save(new, given.files)
+    click.echo(name)
+    if use:
+        _use(name)
+    else:
+        click.echo(f"To send commands there: flota context use {name}", err=True)
+
+
+async def _check_user(target: Target) -> None:
+    from flota.v1.control_pb2 import GetClusterRequest
+
+    async with connect(target) as session:
+        await session.control.GetCluster(GetClusterRequest())
+
+
+async def _check_managers(new: Context) -> None:
+    """At least one answers, and all that do are of one swarm. One after the other, as ssh may ask the user."""
+    from flota.v1.types_pb2 import NodeRole
+
+    swarms: dict[str, str] = {}
+    silent: list[str] = []
+    for host in new.hosts:
+        try:
+            async with connect(host) as session:
+                info = await session.info()
+        except Unavailable as error:
+            silent.append(str(error))
+            continue
+        if new.hosts[1:] and (not info.cluster_id or info.role != NodeRole.NODE_ROLE_MANAGER):
+            raise CommandFailed(f"{host} is not a manager of a swarm")
+        swarms[info.cluster_id] = host
+    if len(swarms) > 1:
+        raise CommandFailed(f"{' and '.join(swarms.values())} are of different swarms: add a context for each")
+    if not swarms:
+        fail_with(silent)
+    for line in silent:
+        warn(line)
+
+
+@context.command("use", cls=Command, examples=["flota context use prod", "flota context use default"])
+@click.argument("name", shell_complete=completion.contexts)
+def use_command(name: str) -> None:
+    """Send later commands to a context; `default` is this machine's daemon."""
+    _use(name)
+    click.echo(name)
+
+
+def _use(name: str) -> None:
+    contexts.use(name)
+    click.echo(f'Current context is now "{name}"', err=True)
+    for variable in ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS"):
+        if os.environ.get(variable):
+            warn(f"{variable} is set, and overrides the current context")
+
+
+@context.command(cls=Command, examples=["flota context ls"])
+@format_option
+@quiet_option("Print only names.")
+@click.pass_context
+def ls(ctx: click.Context, form: str | None, quiet: bool) -> None:
+    """List the contexts; * marks the one that commands go to."""
+    settings = ctx.find_root().obj
+    try:
+        target = target_of(settings.host, settings.context)
+        current = target.context.name if target.context else contexts.DEFAULT if target.address == DEFAULT_HOST else ""
+        if not current:
+            warn(f"commands go to {target.address}: a flag or a variable overrides the current context")
+    except ClientError as error:
+        warn(str(error))
+        current = ""
+    addresses = {contexts.DEFAULT: DEFAULT_HOST}
+    for name in contexts.names():
+        try:
+            addresses[name] = contexts.load(name).address
+        except ClientError:
+            addresses[name] = "(damaged)"
+    marked = form in (None, "", "table") and not quiet
+    rows = [
+        {"Name": f"{name} *" if marked and name == current else name, "Managers": address, "Current": name == current}
+        for name, address in addresses.items()
+    ]
+    print_rows(_COLUMNS, rows, form, quiet, {"Current": "CURRENT"}, key="Name")
+
+
+@context.command(cls=Command, examples=["flota context rm prod"])
+@click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=completion.contexts)
+def rm(names: tuple[str, ...]) -> None:
+    """Remove contexts from this machine, with their keys."""
+    failures = []
+    for name in names:
+        try:
+            contexts.remove(name)
+        except ClientError as error:
+            failures.append(str(error))
+        else:
+            click.echo(name)
+    fail_with(failures)

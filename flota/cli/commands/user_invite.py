@@ -1,0 +1,96 @@
+"""`flota user invite` and `update`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli import completion
+from flota.cli.commands.user import ROLES, duration_of, manager_option, managers_for_others
+from flota.cli.failures import BadFlag
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+
+if TYPE_CHECKING:
+    from flota.v1.users_pb2 import UserRole
+
+
+def _role(word: str | None) -> UserRole.ValueType:
+    from flota.v1.users_pb2 import UserRole
+
+    return UserRole.Value(f"USER_ROLE_{(word or 'unspecified').upper()}")
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota user invite ann --role operator",
+        "flota user invite ben --role operator --stack shop --expires 24h",
+        "flota user invite ann --manager swarm.example.com",
+    ],
+)
+@click.option("--role", type=click.Choice(ROLES), help="What a new user may do.")
+@click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Stack that an operator may change (all).")
+@click.option("--expires", metavar="DURATION", help="How long the invitation can be accepted (1h; at most 168h).")
+@manager_option
+@click.argument("name", shell_complete=completion.users)
+@talks
+async def invite(
+    session: Session,
+    name: str,
+    role: str | None,
+    stacks: tuple[str, ...],
+    expires: str | None,
+    managers: tuple[str, ...],
+) -> None:
+    """Print an invitation: one line with which `flota context add` makes a key on the user's machine.
+
+    It works once. Invite a user again for another machine, or after a certificate has ended.
+    """
+    from flota.client.invitations import Invitation
+    from flota.v1.users_pb2 import InviteUserRequest
+
+    request = InviteUserRequest(name=name, role=_role(role), stacks=stacks, life=duration_of(expires))
+    answer = await session.users.InviteUser(request)
+    click.echo(Invitation(answer.root_digest, answer.secret, managers_for_others(session, managers, answer.managers)))
+    end = f"{answer.user.invitation.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC"
+    click.echo(f"Send it to {name} alone. It works once, until {end}: flota context add NAME INVITATION", err=True)
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota user update ann --role admin",
+        "flota user update ben --stack-add blog --stack-rm shop",
+        "flota user update ben --all-stacks",
+    ],
+)
+@click.option("--role", type=click.Choice(ROLES), help="What the user may do.")
+@click.option("--stack", "stacks", multiple=True, metavar="NAME", help="Limit an operator to exactly these stacks.")
+@click.option("--stack-add", multiple=True, metavar="NAME", help="Add a stack to those that an operator may change.")
+@click.option("--stack-rm", multiple=True, metavar="NAME", help="Remove one of them; not the last.")
+@click.option("--all-stacks", is_flag=True, help="Let an operator change all stacks.")
+@click.argument("name", shell_complete=completion.users)
+@talks
+async def update(
+    session: Session,
+    name: str,
+    role: str | None,
+    stacks: tuple[str, ...],
+    stack_add: tuple[str, ...],
+    stack_rm: tuple[str, ...],
+    all_stacks: bool,
+) -> None:
+    """Change a user's role and stacks. It holds at once, with the certificates that the user has."""
+    from flota.v1.users_pb2 import UpdateUserRequest
+
+    if not (role or stacks or stack_add or stack_rm or all_stacks):
+        raise BadFlag("nothing to change: --role, --stack, --stack-add, --stack-rm or --all-stacks is needed")
+    if sum(map(bool, (stacks, stack_add or stack_rm, all_stacks))) > 1:
+        raise BadFlag("--stack, --all-stacks and --stack-add or --stack-rm exclude each other")
+    request = UpdateUserRequest(name=name, role=_role(role), all_stacks=all_stacks, stacks=stacks)
+    request.add_stacks.extend(stack_add)
+    request.remove_stacks.extend(stack_rm)
+    await session.users.UpdateUser(request)
+    click.echo(name)

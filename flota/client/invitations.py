@@ -1,0 +1,143 @@
+"""Invitations as one word, and accepting one: the key is made here, and only its certificate request leaves."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from flota.client.addresses import TCP, address_of, machines_of, parts_of
+from flota.client.credentials import Credentials
+from flota.client.errors import Forbidden, InvalidInput, Refused, Unavailable
+
+if TYPE_CHECKING:
+    from flota.v1.users_pb2 import User
+
+PREFIX = "FLTINV-"
+# Seconds for a TLS handshake with a manager.
+_PATIENCE = 5.0
+
+
+class Invitation(NamedTuple):
+    """`digest` identifies the swarm's root, as in a join token; `managers` are HOST:PORT."""
+
+    digest: str
+    secret: str
+    managers: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{PREFIX}1-{self.digest}-{self.secret}@{','.join(self.managers)}"
+
+    @classmethod
+    def parse(cls, text: str) -> Invitation:
+        """Raises InvalidInput, which never repeats the secret."""
+        found = re.fullmatch(rf"{PREFIX}1-([0-9a-z]{{50}})-([0-9a-z]{{25}})@(\S+)", text.strip())
+        if found is None:
+            raise InvalidInput("invalid invitation: the whole line that `flota user invite` printed is needed")
+        return cls(found[1], found[2], tuple(machines_of(address_of(TCP + found[3]))))
+
+
+async def accept(invitation: Invitation) -> tuple[User, Credentials]:
+    """Use the invitation up. Raises ClientError."""
+    import grpc
+
+    from flota.client.session import failure_of
+    from flota.rpc.auth.key_requests import create_request
+    from flota.rpc.auth.tokens import JoinToken, joiner_certificate
+    from flota.rpc.channels import managers_channel
+    from flota.v1.users_pb2 import AcceptInvitationRequest
+    from flota.v1.users_pb2_grpc import UsersStub
+
+    certificate, key = joiner_certificate(JoinToken(invitation.digest, invitation.secret))
+    root = await _root(invitation.managers, invitation.digest, certificate, key)
+    csr, own_key = create_request()
+    async with managers_channel(root, certificate, key, invitation.managers) as channel:
+        try:
+            await asyncio.wait_for(channel.channel_ready(), _PATIENCE)
+        except TimeoutError:
+            # A manager has just answered, so it is the certificate that is refused.
+            raise Forbidden(
+                "the managers refuse the invitation: it was used, withdrawn or has expired, or this machine's clock is "
+                "wrong. Ask for another (flota user invite)"
+            ) from None
+        try:
+            request = AcceptInvitationRequest(secret=invitation.secret, csr=csr)
+            answer = await UsersStub(channel).AcceptInvitation(request)
+        except grpc.aio.AioRpcError as error:
+            raise failure_of(error, TCP + ",".join(invitation.managers)) from None
+    return answer.user, Credentials(answer.root, answer.certificate, own_key)
+
+
+async def _root(managers: Sequence[str], digest: str, certificate: bytes, key: bytes) -> bytes:
+    """The certificate with this digest, from the first manager that shows it."""
+    from flota.rpc.auth.tokens import root_digest
+
+    reasons: list[str] = []
+    strangers: list[str] = []
+
+    async def ask(manager: str) -> bytes:
+        try:
+            chain = await asyncio.wait_for(_chain(manager, certificate, key), _PATIENCE)
+        except (OSError, UnicodeError) as error:
+            reasons.append(f"{manager}: {getattr(error, 'strerror', None) or str(error) or 'no answer'}")
+            return b""
+        root = next((pem for pem in chain if root_digest(pem) == digest), b"")
+        if not root:
+            strangers.append(manager)
+        return root
+
+    attempts = [asyncio.create_task(ask(manager)) for manager in managers]
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            if root := await attempt:
+                return root
+    finally:
+        for one in attempts:
+            one.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
+    if strangers:
+        raise Refused(
+            f"{strangers[0]} is not of the swarm that made the invitation, or its root has been replaced since: ask "
+            "for another (flota user invite)"
+        )
+    raise Unavailable(
+        f"Cannot connect to a manager ({'; '.join(sorted(reasons))}). If this machine knows one by another address, "
+        "add tcp://ADDRESS after the invitation"
+    )
+
+
+async def _chain(manager: str, certificate: bytes, key: bytes) -> list[bytes]:
+    """PEM of each certificate that the manager shows. Nothing is trusted yet, so nothing else is sent."""
+    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
+    from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+    from cryptography.x509 import load_pem_x509_certificate
+    from OpenSSL import SSL
+
+    context = SSL.Context(SSL.TLS_CLIENT_METHOD)
+    context.set_alpn_protos([b"h2"])
+    context.use_certificate(load_pem_x509_certificate(certificate))
+    private = load_pem_private_key(key, None)
+    assert isinstance(private, EllipticCurvePrivateKey)
+    context.use_privatekey(private)
+    tls = SSL.Connection(context)
+    tls.set_connect_state()
+    _, host, port = parts_of(manager)
+    reader, writer = await asyncio.open_connection(host.strip("[]"), port)
+    try:
+        while True:
+            try:
+                tls.do_handshake()
+                break
+            except SSL.WantReadError:
+                with suppress(SSL.WantReadError):
+                    writer.write(tls.bio_read(1 << 16))
+                if not (data := await reader.read(1 << 16)):
+                    raise OSError("it closed the connection") from None
+                tls.bio_write(data)
+            except SSL.Error:
+                raise OSError("it does not speak TLS like a manager") from None
+    finally:
+        writer.close()
+    return [one.public_bytes(Encoding.PEM) for one in tls.get_peer_cert_chain(as_cryptography=True) or ()]
