@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from flota.client import contexts
@@ -15,7 +16,9 @@ from flota.client.addresses import TCP
 from flota.client.errors import ClientError
 
 if TYPE_CHECKING:
-    from flota.client.session import Session
+    from flota.client.credentials import Credentials
+    from flota.client.targets import Target
+    from flota.v1.users_pb2_grpc import UsersAsyncStub
     from flota.v1.users_pb2 import GetCallerResponse
 
 # Seconds for each call.
@@ -24,52 +27,51 @@ _PATIENCE = 5.0
 _WARNING = 14 * 86400
 
 
-async def keep_current(session: Session) -> None:
-    """For a `remote` session; runs beside its other calls."""
+async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, warn: Callable[[str], None]) -> None:
+    """Runs beside the other calls of a session."""
     import grpc
 
     from flota.v1.users_pb2 import GetCallerRequest
 
     try:
-        request = GetCallerRequest(certificate=session.credentials.certificate)
-        answer = await session.users.GetCaller(request, timeout=_PATIENCE)
-    except (grpc.aio.AioRpcError, ClientError):
+        request = GetCallerRequest(certificate=own.certificate)
+        answer = await users.GetCaller(request, timeout=_PATIENCE)
+    except grpc.aio.AioRpcError:
         # The command's own calls report it; managers of earlier releases renew nothing.
         return
-    target = session.target
     if target.credentials or not os.access(target.certificates, os.W_OK):
-        _warn_of_end(session, answer)
+        _warn_of_end(target, answer, warn)
         return
     try:
-        if answer.root != session.credentials.root:
+        if answer.root != own.root:
             contexts.replace_file(target.certificates / "ca.pem", answer.root)
         if answer.renew:
-            await _renew(session)
+            await _renew(users, target, own)
         learned = tuple(TCP + manager for manager in answer.managers)
         if target.context is not None and learned and learned != target.context.learned:
             contexts.save(contexts.load(target.context.name)._replace(learned=learned))
     except (grpc.aio.AioRpcError, ClientError, OSError, ValueError) as error:
         if answer.renew:
             why = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
-            session.warn(f"your certificate is due for renewal, which failed: {why}")
+            warn(f"your certificate is due for renewal, which failed: {why}")
 
 
-async def _renew(session: Session) -> None:
+async def _renew(users: UsersAsyncStub, target: Target, own: Credentials) -> None:
     from flota.rpc.auth.key_requests import request_for
     from flota.v1.users_pb2 import RenewCertificateRequest
 
-    request = RenewCertificateRequest(csr=request_for(session.credentials.key))
-    answer = await session.users.RenewCertificate(request, timeout=_PATIENCE)
-    contexts.replace_file(session.target.certificates / "ca.pem", answer.root)
-    contexts.replace_file(session.target.certificates / "cert.pem", answer.certificate)
+    request = RenewCertificateRequest(csr=request_for(own.key))
+    answer = await users.RenewCertificate(request, timeout=_PATIENCE)
+    contexts.replace_file(target.certificates / "ca.pem", answer.root)
+    contexts.replace_file(target.certificates / "cert.pem", answer.certificate)
 
 
-def _warn_of_end(session: Session, answer: GetCallerResponse) -> None:
-    where = "FLOTA_CREDENTIALS" if session.target.credentials else f"{session.target.certificates} (read-only)"
+def _warn_of_end(target: Target, answer: GetCallerResponse, warn: Callable[[str], None]) -> None:
+    where = "FLOTA_CREDENTIALS" if target.credentials else f"{target.certificates} (read-only)"
     if answer.former_root:
-        session.warn(f"the certificate in {where} is of a replaced root, and ends with the next rotation: replace it")
+        warn(f"the certificate in {where} is of a replaced root, and ends with the next rotation: replace it")
     elif answer.renew and answer.expires_at.seconds - time.time() < _WARNING:
-        session.warn(f"the certificate in {where} ends {answer.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC: replace it")
+        warn(f"the certificate in {where} ends {answer.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC: replace it")
 
 
 def expiry_of(certificate: bytes) -> str:

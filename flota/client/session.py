@@ -307,7 +307,7 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
 
     from flota.client.renewal import keep_current
 
-    renewal = asyncio.create_task(keep_current(session))
+    renewal = asyncio.create_task(keep_current(session.users, session.target, session.credentials, session.warn))
     try:
         yield
         await renewal

@@ -1,0 +1,304 @@
+"""From another machine: a manager's real port with TLS, on loopback, beside the daemon's socket."""
+
+import datetime
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from flota.client import contexts, credentials
+from flota.manager.access.trust import ClusterTrust
+from flota.manager.access.users import Users
+from flota.manager.ca import rotation
+from flota.manager.ca.certificates import Signer
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.key_requests import create_request, request_for
+from flota.rpc.servers import node_server
+from flota.v1 import control_pb2_grpc, users_pb2_grpc
+from flota.v1.specs_pb2 import CaConfig
+from flota.v1.types_pb2 import NodeRole, TaskState
+from tests.unit.cli.conftest import Flota
+from tests.unit.cli.daemon import Daemon
+
+DAY = datetime.timedelta(days=1)
+
+
+def now():
+    return datetime.datetime.now(datetime.UTC)
+
+
+def free_address():
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return f"127.0.0.1:{probe.getsockname()[1]}"
+
+
+@dataclass
+class Port:
+    daemon: Daemon
+    directory: Path
+    address: str
+
+    @property
+    def cluster(self):
+        return self.daemon.cluster.store.cluster
+
+    def certify(self):
+        request, key = create_request()
+        root, own = self.cluster.root_ca, self.daemon.cluster.own_id
+        certificate = Signer.of(root).sign(request, own, NodeRole.NODE_ROLE_MANAGER, self.cluster.id)
+        Identity.store(self.directory, certificate, key, root.certificate)
+
+    def rotate(self):
+        cluster = deepcopy(self.cluster)
+        rotation.begin(cluster.root_ca, CaConfig(), now())
+        rotation.finish(cluster.root_ca)
+        self.daemon.run(self.daemon.cluster.put(cluster))
+        self.certify()
+
+    def sign(self, root, csr, user, life, at):
+        return Signer.of(root).sign_user(csr, user, self.cluster.id, life, at, self.cluster.users[user].serial)[0]
+
+
+@pytest.fixture
+def port(swarm: Daemon, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    port = Port(swarm, tmp_path / "identity", free_address())
+    port.certify()
+
+    async def start():
+        trust = ClusterTrust(swarm.cluster.store, port.cluster.root_ca.certificate)
+        server = node_server(Identity(port.directory), trust, port.address)
+        control_pb2_grpc.add_ControlServicer_to_server(swarm.control, server)
+        users_pb2_grpc.add_UsersServicer_to_server(Users(swarm.cluster.store, managers=lambda: [port.address]), server)
+        await server.start()
+        return server
+
+    server = swarm.run(start())
+    yield port
+    swarm.run(server.stop(0))
+
+
+def invited(flota, port, name="ann", *flags):
+    done = flota("user", "invite", name, *(flags or ("--role", "operator")), "--manager", port.address)
+    assert (done.status, len(done.lines)) == (0, 1), done.err
+    return done.lines[0]
+
+
+def joined(flota, port, name="ann"):
+    done = flota("context", "add", name, invited(flota, port, name))
+    assert done.status == 0, done.err
+    return contexts.load(name).directory
+
+
+def role_of(flota, context):
+    done = flota("-c", context, "whoami", "--format", "{{.User}} {{.Role}} {{.Stacks}}")
+    return (done.out + done.err).strip()
+
+
+def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota, port: Port, monkeypatch) -> None:
+    line = invited(flota, port)
+    assert line.partition("@")[0][-25:].encode() not in port.cluster.SerializeToString()
+    assert flota("user", "ls", "--format", "{{.Expires}}").lines == ["invited"]
+    added = flota("context", "add", "--use", "prod", line, f"tcp://{free_address()}")
+    assert (added.status, added.out) == (0, "prod\n"), added.err
+    assert (contexts.load("prod").directory / "key.pem").stat().st_mode & 0o777 == 0o600
+    monkeypatch.setattr("flota.client.invitations._PATIENCE", 1.0)
+    again = flota("context", "add", "second", line)
+    assert again.status == 1
+    assert "it was used, withdrawn or has expired" in again.err
+    monkeypatch.delenv("FLOTA_HOST")
+    assert flota("context", "ls", "--format", "{{.Name}} {{.Current}}").lines == ["default false", "prod true"]
+    assert flota("whoami", "--format", "{{.User}} {{.Context}}").lines == ["ann prod"]
+    assert flota("context", "use", "prdo").err == "flota: no such context: prdo; did you mean 'prod'?\n"
+    assert flota("context", "rm", "prod").status == 0
+    assert contexts.current() == "default"
+
+
+def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Port) -> None:
+    import asyncio
+
+    import grpc
+
+    from flota.client.invitations import Invitation
+    from flota.rpc.auth.tokens import JoinToken, joiner_certificate
+    from flota.rpc.channels import join_channel
+    from flota.v1.control_pb2 import GetJoinTokensRequest
+
+    line = invited(flota, port)
+
+    async def ask():
+        token = JoinToken(*Invitation.parse(line)[:2])
+        async with join_channel(port.cluster.root_ca.certificate, *joiner_certificate(token), port.address) as channel:
+            await control_pb2_grpc.ControlStub(channel).GetJoinTokens(GetJoinTokensRequest())
+
+    with pytest.raises(grpc.aio.AioRpcError, match="invited may not call"):
+        asyncio.run(ask())
+    cluster = deepcopy(port.cluster)
+    cluster.users["ann"].invitation.expires_at.seconds -= 3601
+    port.daemon.run(port.daemon.cluster.put(cluster))
+    assert "the invitation has expired" in flota("context", "add", "prod", line).err
+    assert flota("context", "add", "prod", line[:40]).status == 125
+    assert contexts.names() == []
+
+
+def test_rights_change_with_the_same_certificate(flota: Flota, port: Port) -> None:
+    joined(flota, port)
+    assert flota("user", "update", "ann", "--stack", "shop").status == 0
+    assert flota("user", "update", "ann", "--stack-add", "blog").status == 0
+    assert role_of(flota, "ann") == "ann operator [blog shop]"
+    assert "no stack left" in flota("user", "update", "ann", "--stack-rm", "blog", "--stack-rm", "shop").err
+    assert "needs the role admin" in flota("-c", "ann", "user", "update", "ann", "--role", "admin").err
+    assert "exists with other rights" in flota("user", "invite", "ann", "--role", "admin").err
+    assert flota("user", "update", "ann", "--role", "viewer").status == 0
+    assert role_of(flota, "ann") == "ann viewer []"
+    flota("user", "rm", "ann")
+    invited(flota, port)
+    assert "user ann was removed" in role_of(flota, "ann")
+
+
+def test_a_certificate_is_renewed_in_use_but_not_after_its_end(flota: Flota, port: Port) -> None:
+    place = joined(flota, port)
+    file, csr, serial = (
+        place / "cert.pem",
+        request_for((place / "key.pem").read_bytes()),
+        port.cluster.users["ann"].serial,
+    )
+    for age, is_renewed in ((20, False), (40, True)):
+        file.write_bytes(old := port.sign(port.cluster.root_ca, csr, "ann", 90 * DAY, now() - age * DAY))
+        assert flota("-c", "ann", "service", "ls").status == 0
+        assert (file.read_bytes() != old) == is_renewed
+    assert role_of(flota, "ann") == "ann operator []"
+    assert port.cluster.users["ann"].serial == serial, "schedules and webhooks stay the user's"
+    file.write_bytes(port.sign(port.cluster.root_ca, csr, "ann", 90 * DAY, now() - 91 * DAY))
+    assert "flota: your certificate ended " in role_of(flota, "ann")
+
+
+def test_users_outlast_rotations_but_the_former_root_certifies_nobody(flota: Flota, port: Port, tmp_path: Path) -> None:
+    joined(flota, port)
+    former = deepcopy(port.cluster.root_ca)
+    port.rotate()
+    assert role_of(flota, "ann") == "ann operator []"
+    csr, key = create_request()
+    forged = credentials.Credentials(former.certificate, port.sign(former, csr, "ann", DAY, now()), key)
+    contexts.save(contexts.Context("forged", (f"tcp://{port.address}",)), forged.files)
+    assert "of a root that this cluster has replaced" in role_of(flota, "forged")
+    port.rotate()
+    assert role_of(flota, "ann") == "ann operator []"
+
+
+def test_ci_needs_one_variable(flota: Flota, port: Port, monkeypatch, tmp_path: Path) -> None:
+    [value] = flota("user", "create", "ci", "--role", "operator", "--ci", "--manager", port.address).lines
+    assert port.cluster.users["ci"].expires_at.ToDatetime(datetime.UTC) > now() + 364 * DAY
+    monkeypatch.delenv("FLOTA_HOST")
+    monkeypatch.setenv("FLOTA_CREDENTIALS", value)
+    port.rotate()
+    done = flota("whoami", "--format", "{{.User}}")
+    assert done.lines == ["ci"]
+    assert "is of a replaced root" in done.err
+    assert not (tmp_path / "config").exists()
+    monkeypatch.setenv("FLOTA_CREDENTIALS", value[:-20])
+    cut = flota("whoami")
+    assert (cut.status, value[20:40] in cut.err) == (125, False)
+
+
+def test_commands_work_or_say_that_they_are_for_a_node(flota: Flota, port: Port, tmp_path: Path) -> None:
+    flota("user", "create", "ann", str(tmp_path / "ann"), "--role", "admin")
+    assert flota("context", "add", "prod", "--cert-path", str(tmp_path / "ann"), f"tcp://{port.address}").status == 0
+    assert flota("-c", "prod", "info", "--format", "{{.Name}} {{.Swarm.Nodes}}").lines == ["m1 1"]
+    assert flota("-c", "prod", "version").status == 0
+    assert flota("-c", "prod", "volume", "inspect", "data").err.count("no such volume: data") == 1
+    for command, way in {
+        "swarm leave --force": "flota -H ssh://NODE",
+        "image tag a b": "flota -H ssh://NODE",
+        "volume create data": "--node",
+        "volume prune -f": "--node",
+        "image prune -f": "--node",
+        "node ps": "name a node",
+    }.items():
+        done = flota("-c", "prod", *command.split())
+        assert (done.status, way in done.err) == (1, True), done.err
+
+
+def test_a_remote_command_loads_nothing_of_linux(flota: Flota, port: Port) -> None:
+    joined(flota, port)
+    code = """
+import ctypes, os, select, socket, sys
+for module, names in (
+    (os, "pidfd_open setns unshare memfd_create eventfd splice sched_getaffinity getxattr O_PATH O_TMPFILE pipe2"),
+    (select, "epoll"), (socket, "AF_NETLINK AF_PACKET SO_PEERCRED"), (ctypes, "CDLL"),
+):
+    for name in names.split():
+        vars(module).pop(name, None)
+sys.modules.pop("selectors", None)
+import pkgutil, flota.cli, flota.client
+for package in (flota.client, flota.cli):
+    for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        if not found.name.endswith("__main__"):
+            __import__(found.name)
+from flota.cli.main import main
+assert main(["-c", "ann", "status"]) == 0
+rooms = ("flota.worker", "flota.overlay", "flota.node", "flota.door", "flota.lab", "asyncinotify")
+assert not [name for name in sys.modules if name.startswith(rooms)], sorted(sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr[-3000:]
+
+
+@pytest.mark.parametrize("host", ["ssh://-oProxyCommand=x", "ssh://a b", "tcp://a,ssh://b", "tcp://a:70000", "tcp://"])
+def test_hosts_that_are_none(flota: Flota, host: str) -> None:
+    done = flota("-H", host, "node", "ls")
+    assert (done.status, done.err.count("\n")) == (125, 1)
+
+
+def test_status_says_what_needs_attention(swarm: Daemon, flota: Flota) -> None:
+    assert flota("status").lines[-1].endswith("Nothing needs attention.")
+    flota("service", "create", "-d", "--name", "web", "--notify", "off", "busybox")
+    swarm.run(swarm.cluster.add_task("web", 1, "m1", TaskState.TASK_STATE_FAILED, error="exit code 3"))
+    done = flota("status")
+    assert "Services   1, with 0 of 1 tasks running" in done.lines
+    assert done.lines[-1].endswith("service web has 0 of 1 replicas: exit code 3  → flota service ps web")
+
+
+def test_a_mistyped_name_gets_the_nearest_one(swarm: Daemon, flota: Flota) -> None:
+    flota("service", "create", "-d", "--name", "shop_web", "--label", "com.docker.stack.namespace=shop", "busybox")
+    for command, near in {
+        "service ps shop_wbe": "shop_web",
+        "service rm web": "shop_web",
+        "service scale web=2": "shop_web",
+        "service logs shopweb": "shop_web",
+        "logs shpo": "shop",
+        "stack ps shpo": "shop",
+        "node inspect M1": "m1",
+        "network inspect ingres": "ingress",
+    }.items():
+        assert flota(*command.split()).err.endswith(f"; did you mean '{near}'?\n"), command
+    assert flota("service", "ps", "zzz").err == "flota: no such service: zzz\n"
+
+
+def test_logs_takes_a_service_a_stack_or_a_task(swarm: Daemon, flota: Flota) -> None:
+    for name in ("shop_web", "shop_db"):
+        flota("service", "create", "-d", "--name", name, "--label", "com.docker.stack.namespace=shop", "busybox")
+    task = swarm.run(swarm.cluster.add_task("shop_web", 1, "m1"))
+    assert [flota("logs", name).status for name in ("shop_web", "shop", "shop_web.1")] == [0, 0, 0]
+    asked = [(len(one.selector.service_ids), list(one.selector.task_ids)) for one in swarm.logs.requests]
+    assert asked == [(1, []), (2, []), (0, [task.id])]
+
+
+def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota) -> None:
+    from flota.client.summaries import state_word_of, waiting_note
+
+    flota("service", "create", "-d", "--name", "bad", "--restart-delay", "1h", "crash")
+
+    def waiting():
+        tasks = working.cluster.store.tasks
+        return [one for one in tasks if one.restarts.attempts and one.status.state == TaskState.TASK_STATE_READY]
+
+    working.until(lambda: bool(waiting()))
+    assert "Ready (restarting: starts in 3" in flota("service", "ps", "bad").out
+    assert state_word_of(waiting()[0]) == "restarting"
+    assert "failed" in waiting_note(waiting()[0])
