@@ -85,7 +85,7 @@ def load(name: str) -> Context:
 
 
 def _missing(name: str) -> Missing:
-    from flota.client.names import suggestion
+    from flota.client.human import suggestion
 
     return Missing(f"no such context: {name}{suggestion(name, [DEFAULT, *names()]) or ' (flota context ls)'}")
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
 
 SHORT_ID = 12
+# Longer words are no typing errors, and comparing them is slow.
+_LONGEST_NAME = 128
 _MINUTE, _HOUR = 60, 3600
 # Limit in hours, unit, hours per unit.
 _LONG = ((48, "hours", 1), (24 * 14, "days", 24), (24 * 60, "weeks", 168), (24 * 730, "months", 720))
@@ -90,3 +92,15 @@ def decimal_size(size: int) -> str:
 def labels_text(labels: Mapping[str, str]) -> str:
     """Labels in a table's cell: a=1,b=2"""
     return ",".join(f"{key}={value}" for key, value in sorted(labels.items()))
+
+
+def suggestion(wanted: str, names: Iterable[str]) -> str:
+    """The words that offer the nearest name; empty when none is near. A stack's `shop_web` is near to `web`."""
+    from difflib import get_close_matches
+
+    known = sorted({name for name in names if name and name != wanted})
+    if len(wanted) > _LONGEST_NAME:
+        return ""
+    near = [name for name in known if name.lower() == wanted.lower() or name.endswith(f"_{wanted}")]
+    near = near or get_close_matches(wanted, known, n=1)
+    return f"; did you mean {near[0]!r}?" if near else ""

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from flota.client.errors import Missing, status_of
+from flota.client.human import suggestion
 
 if TYPE_CHECKING:
     from flota.client.session import Session
 
 STACK_LABEL = "com.docker.stack.namespace"
-# Longer words are no typing errors, and comparing them is slow.
-_LONGEST = 128
 
 
 async def names_of(session: Session, kind: str) -> list[str]:
@@ -38,18 +36,6 @@ async def names_of(session: Session, kind: str) -> list[str]:
             configs = (await control.ListConfigs(pb.ListConfigsRequest())).configs
             return [one.spec.annotations.name for one in configs if not is_record(one)]
     return []
-
-
-def suggestion(wanted: str, names: Iterable[str]) -> str:
-    """The words that offer the nearest name; empty when none is near. A stack's `shop_web` is near to `web`."""
-    from difflib import get_close_matches
-
-    known = sorted({name for name in names if name and name != wanted})
-    if len(wanted) > _LONGEST:
-        return ""
-    near = [name for name in known if name.lower() == wanted.lower() or name.endswith(f"_{wanted}")]
-    near = near or get_close_matches(wanted, known, n=1)
-    return f"; did you mean {near[0]!r}?" if near else ""
 
 
 async def suggestion_from(session: Session, wanted: str, *kinds: str) -> str:

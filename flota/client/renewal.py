@@ -18,8 +18,8 @@ from flota.client.errors import ClientError
 if TYPE_CHECKING:
     from flota.client.credentials import Credentials
     from flota.client.targets import Target
-    from flota.v1.users_pb2_grpc import UsersAsyncStub
     from flota.v1.users_pb2 import GetCallerResponse
+    from flota.v1.users_pb2_grpc import UsersAsyncStub
 
 # Seconds for each call.
 _PATIENCE = 5.0

@@ -27,6 +27,7 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import (
     AcceptInvitationRequest,
     AcceptInvitationResponse,
+    CertifyUserRequest,
     CreateUserRequest,
     CreateUserResponse,
     GetCallerRequest,
@@ -78,9 +79,7 @@ class Users(users_pb2_grpc.UsersServicer):
     async def CreateUser(self, request: CreateUserRequest, context: Any) -> CreateUserResponse:
         """Raises InvalidArgument, AlreadyExists."""
         _check_new(request.name, request.role, request.stacks)
-        life = request.life.ToTimedelta() if request.HasField("life") else None
-        if life is not None and not MINIMUM_NODE_LIFE <= life <= _LONGEST_CERTIFICATE:
-            raise InvalidArgument.of("life", f"{life.total_seconds():g}s", "1h to 87600h (ten years) is allowed")
+        life = _certificate_life(request)
 
         def create(tx: Transaction) -> CreateUserResponse:
             cluster, now = _copy(tx), self._clock.now()
@@ -95,9 +94,25 @@ class Users(users_pb2_grpc.UsersServicer):
 
         return await self._store.update(create)
 
+    async def CertifyUser(self, request: CertifyUserRequest, context: Any) -> CreateUserResponse:
+        """Raises NotFound, InvalidArgument, FailedPrecondition."""
+        life = _certificate_life(request)
+
+        def certify(tx: Transaction) -> CreateUserResponse:
+            tx.check_level("a further certificate of a user", _RENEWAL_LEVEL)
+            cluster = _copy(tx)
+            if (user := cluster.users.get(request.name)) is None:
+                raise NotFound(f"user {request.name} not found")
+            chain = user_certificates.issue(cluster, user, request.csr, self._clock.now(), life)
+            tx.update(cluster)
+            root = roots_of(cluster)
+            return CreateUserResponse(user=_shown(user), certificate=chain, root=root, managers=self._managers())
+
+        return await self._store.update(certify)
+
     async def InviteUser(self, request: InviteUserRequest, context: Any) -> InviteUserResponse:
         """Raises InvalidArgument, AlreadyExists, FailedPrecondition."""
-        life = request.life.ToTimedelta().total_seconds() if request.HasField("life") else invitations.DEFAULT_LIFE
+        life = request.life.seconds if request.HasField("life") else invitations.DEFAULT_LIFE
 
         def invite(tx: Transaction) -> InviteUserResponse:
             tx.check_level("an invitation", _RENEWAL_LEVEL)
@@ -239,6 +254,14 @@ class Users(users_pb2_grpc.UsersServicer):
             if (waiting := self._unrecorded.pop(key, None)) is not None:
                 waiting("")
         await asyncio.Event().wait()
+
+
+def _certificate_life(request: CreateUserRequest | CertifyUserRequest) -> datetime.timedelta | None:
+    if not request.HasField("life"):
+        return None
+    if not MINIMUM_NODE_LIFE.total_seconds() <= request.life.seconds <= _LONGEST_CERTIFICATE.total_seconds():
+        raise InvalidArgument.of("life", f"{request.life.seconds}s", "1h to 87600h (ten years) is allowed")
+    return datetime.timedelta(seconds=request.life.seconds)
 
 
 def _check_new(name: str, role: "UserRole.ValueType", stacks: Sequence[str]) -> None:

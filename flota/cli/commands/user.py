@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.serialization.pkcs12 import PKCS12PrivateKeyTypes
     from google.protobuf.duration_pb2 import Duration
 
-    from flota.v1.users_pb2 import User
+    from flota.v1.users_pb2 import CreateUserResponse, User
 
 ROLES = ("viewer", "operator", "admin")
 _COLUMNS = (
@@ -37,6 +37,7 @@ _LAZY = {
     "invite": Lazy("flota.cli.commands.user_invite", "invite", "Invite a user, whose key is made on their machine"),
     "update": Lazy("flota.cli.commands.user_invite", "update", "Change a user's role and stacks"),
     "create": Lazy("flota.cli.commands.user", "create", "Create a user, with a certificate"),
+    "credentials": Lazy("flota.cli.commands.user", "credentials", "Print a new value of FLOTA_CREDENTIALS, for CI"),
     "ls": Lazy("flota.cli.commands.user", "ls", "List the users"),
     "rm": Lazy("flota.cli.commands.user", "rm", "Remove users"),
 }
@@ -140,11 +141,7 @@ async def create(
         CreateUserRequest(name=name, role=wanted, csr=csr, stacks=stacks, life=life)
     )
     if ci:
-        from flota.client.credentials import Credentials, pack
-
-        address = TCP + ",".join(managers_for_others(session, managers, answer.managers))
-        click.echo(pack(address, Credentials(answer.root, answer.certificate, key)))
-        click.echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {_end(answer.user)}.", err=True)
+        _print_credentials(session, managers, answer, key)
         return
     _write(place, {"ca.pem": answer.root, "cert.pem": answer.certificate, "key.pem": key})
     click.echo(place)
@@ -155,6 +152,32 @@ async def create(
     if key:
         # On standard error: scripts read only the directory, from standard output.
         click.echo(docker_context(name, place, (await session.info()).docker_address), err=True)
+
+
+@click.command(cls=Command, examples=["flota user credentials deploy"])
+@click.option("--expires", default=_LIFE_FOR_CI, show_default=True, metavar="DURATION", help="Life of the value.")
+@manager_option
+@click.argument("name", shell_complete=completion.users)
+@talks
+async def credentials(session: Session, name: str, expires: str, managers: tuple[str, ...]) -> None:
+    """Print a new value of FLOTA_CREDENTIALS for a user. Earlier values work until they end, or the user is removed."""
+    from flota.rpc.auth.key_requests import create_request
+    from flota.v1.users_pb2 import CertifyUserRequest
+
+    csr, key = create_request()
+    answer = await session.users.CertifyUser(CertifyUserRequest(name=name, csr=csr, life=duration_of(expires)))
+    _print_credentials(session, managers, answer, key)
+
+
+def _print_credentials(session: Session, managers: Iterable[str], answer: CreateUserResponse, key: bytes) -> None:
+    from cryptography.x509 import load_pem_x509_certificate
+
+    from flota.client.credentials import Credentials, pack
+
+    address = TCP + ",".join(managers_for_others(session, managers, answer.managers))
+    click.echo(pack(address, Credentials(answer.root, answer.certificate, key)))
+    end = load_pem_x509_certificate(answer.certificate).not_valid_after_utc
+    click.echo(f"Store it as the secret variable FLOTA_CREDENTIALS. It ends {end:%Y-%m-%d}.", err=True)
 
 
 async def _check_level(session: Session) -> None:

@@ -18,7 +18,7 @@ from flota.cli.volume_options import node_option
 from flota.cli.volumes import Placed
 from flota.client import lookup
 from flota.client.errors import Missing
-from flota.client.names import suggestion
+from flota.client.human import suggestion
 
 _FILTERS = ("name", "label", "driver", "node", "dangling")
 _COLUMNS = (Column("Driver", "DRIVER"), Column("Name", "VOLUME NAME"), Column("Node", "NODE"))

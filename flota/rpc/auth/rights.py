@@ -48,7 +48,7 @@ NodeDisks/PruneImages NodeDisks/PruneBuildCache
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove
-Users/InviteUser Users/UpdateUser
+Users/CertifyUser Users/InviteUser Users/UpdateUser
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit
 """
 

@@ -27,7 +27,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/users.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\"\x9e\x02\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06serial\x18\x05 \x01(\t\x12\x0e\n\x06stacks\x18\x06 \x03(\t\x12(\n\ninvitation\x18\x64 \x01(\x0b\x32\x14.flota.v1.Invitation\x12\x0c\n\x04keys\x18\x65 \x03(\x0c\x12.\n\nrenewed_at\x18\x66 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"d\n\nInvitation\x12.\n\nexpires_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bsecret_hash\x18\x02 \x01(\x0c\x12\x11\n\tauthority\x18\x03 \x01(\x0c\"%\n\x05Owner\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\"\x89\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0e\n\x06stacks\x18\x04 \x03(\t\x12\'\n\x04life\x18\x64 \x01(\x0b\x32\x19.google.protobuf.Duration\"g\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\x12\x10\n\x08managers\x18\x64 \x03(\t\"|\n\x11InviteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0e\n\x06stacks\x18\x03 \x03(\t\x12\'\n\x04life\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"i\n\x12InviteUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x13\n\x0broot_digest\x18\x03 \x01(\t\x12\x10\n\x08managers\x18\x04 \x03(\t\"6\n\x17\x41\x63\x63\x65ptInvitationRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\"[\n\x18\x41\x63\x63\x65ptInvitationResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\"\x92\x01\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x12\n\nadd_stacks\x18\x03 \x03(\t\x12\x15\n\rremove_stacks\x18\x04 \x03(\t\x12\x12\n\nall_stacks\x18\x05 \x01(\x08\x12\x0e\n\x06stacks\x18\x06 \x03(\t\"2\n\x12UpdateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\"\'\n\x10GetCallerRequest\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\"\xb9\x01\n\x11GetCallerResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x10\n\x08managers\x18\x03 \x03(\t\x12\r\n\x05renew\x18\x04 \x01(\x08\x12.\n\nexpires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x66ormer_root\x18\x06 \x01(\x08\x12\x0c\n\x04root\x18\x07 \x01(\x0c\"&\n\x17RenewCertificateRequest\x12\x0b\n\x03\x63sr\x18\x01 \x01(\x0c\"=\n\x18RenewCertificateResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x0c\n\x04root\x18\x02 \x01(\x0c\"\x12\n\x10ListUsersRequest\"2\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.flota.v1.User\"!\n\x11RemoveUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12RemoveUserResponse\"K\n\x10HoldRightRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\x13\n\x11HoldRightResponse*h\n\x08UserRole\x12\x19\n\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10USER_ROLE_VIEWER\x10\x01\x12\x16\n\x12USER_ROLE_OPERATOR\x10\x02\x12\x13\n\x0fUSER_ROLE_ADMIN\x10\x03\x32\xa1\x06\n\x05Users\x12S\n\nCreateUser\x12\x1b.flota.v1.CreateUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nInviteUser\x12\x1b.flota.v1.InviteUserRequest\x1a\x1c.flota.v1.InviteUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10\x41\x63\x63\x65ptInvitation\x12!.flota.v1.AcceptInvitationRequest\x1a\".flota.v1.AcceptInvitationResponse\"\n\x8a\xc9\x18\x06\n\x02\x64\x01\x10\x01\x12S\n\nUpdateUser\x12\x1b.flota.v1.UpdateUserRequest\x1a\x1c.flota.v1.UpdateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tGetCaller\x12\x1a.flota.v1.GetCallerRequest\x1a\x1b.flota.v1.GetCallerResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10RenewCertificate\x12!.flota.v1.RenewCertificateRequest\x1a\".flota.v1.RenewCertificateResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tListUsers\x12\x1a.flota.v1.ListUsersRequest\x1a\x1b.flota.v1.ListUsersResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRemoveUser\x12\x1b.flota.v1.RemoveUserRequest\x1a\x1c.flota.v1.RemoveUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\tHoldRight\x12\x1a.flota.v1.HoldRightRequest\x1a\x1b.flota.v1.HoldRightResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14\x66lota/v1/users.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x13\x66lota/v1/auth.proto\"\x9e\x02\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12.\n\ncreated_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06serial\x18\x05 \x01(\t\x12\x0e\n\x06stacks\x18\x06 \x03(\t\x12(\n\ninvitation\x18\x64 \x01(\x0b\x32\x14.flota.v1.Invitation\x12\x0c\n\x04keys\x18\x65 \x03(\x0c\x12.\n\nrenewed_at\x18\x66 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"d\n\nInvitation\x12.\n\nexpires_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bsecret_hash\x18\x02 \x01(\x0c\x12\x11\n\tauthority\x18\x03 \x01(\x0c\"%\n\x05Owner\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x0e\n\x06serial\x18\x02 \x01(\t\"\x89\x01\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0b\n\x03\x63sr\x18\x03 \x01(\x0c\x12\x0e\n\x06stacks\x18\x04 \x03(\t\x12\'\n\x04life\x18\x64 \x01(\x0b\x32\x19.google.protobuf.Duration\"g\n\x12\x43reateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\x12\x10\n\x08managers\x18\x64 \x03(\t\"X\n\x12\x43\x65rtifyUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\x12\'\n\x04life\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\"|\n\x11InviteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x0e\n\x06stacks\x18\x03 \x03(\t\x12\'\n\x04life\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\"i\n\x12InviteUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x0e\n\x06secret\x18\x02 \x01(\t\x12\x13\n\x0broot_digest\x18\x03 \x01(\t\x12\x10\n\x08managers\x18\x04 \x03(\t\"6\n\x17\x41\x63\x63\x65ptInvitationRequest\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x0b\n\x03\x63sr\x18\x02 \x01(\x0c\"[\n\x18\x41\x63\x63\x65ptInvitationResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x12\x0c\n\x04root\x18\x03 \x01(\x0c\"\x92\x01\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12 \n\x04role\x18\x02 \x01(\x0e\x32\x12.flota.v1.UserRole\x12\x12\n\nadd_stacks\x18\x03 \x03(\t\x12\x15\n\rremove_stacks\x18\x04 \x03(\t\x12\x12\n\nall_stacks\x18\x05 \x01(\x08\x12\x0e\n\x06stacks\x18\x06 \x03(\t\"2\n\x12UpdateUserResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\"\'\n\x10GetCallerRequest\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\"\xb9\x01\n\x11GetCallerResponse\x12\x1c\n\x04user\x18\x01 \x01(\x0b\x32\x0e.flota.v1.User\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x10\n\x08managers\x18\x03 \x03(\t\x12\r\n\x05renew\x18\x04 \x01(\x08\x12.\n\nexpires_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0b\x66ormer_root\x18\x06 \x01(\x08\x12\x0c\n\x04root\x18\x07 \x01(\x0c\"&\n\x17RenewCertificateRequest\x12\x0b\n\x03\x63sr\x18\x01 \x01(\x0c\"=\n\x18RenewCertificateResponse\x12\x13\n\x0b\x63\x65rtificate\x18\x01 \x01(\x0c\x12\x0c\n\x04root\x18\x02 \x01(\x0c\"\x12\n\x10ListUsersRequest\"2\n\x11ListUsersResponse\x12\x1d\n\x05users\x18\x01 \x03(\x0b\x32\x0e.flota.v1.User\"!\n\x11RemoveUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12RemoveUserResponse\"K\n\x10HoldRightRequest\x12\x0e\n\x06method\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\x12\r\n\x05\x65rror\x18\x04 \x01(\t\"\x13\n\x11HoldRightResponse*h\n\x08UserRole\x12\x19\n\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n\x10USER_ROLE_VIEWER\x10\x01\x12\x16\n\x12USER_ROLE_OPERATOR\x10\x02\x12\x13\n\x0fUSER_ROLE_ADMIN\x10\x03\x32\xf8\x06\n\x05Users\x12S\n\nCreateUser\x12\x1b.flota.v1.CreateUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12U\n\x0b\x43\x65rtifyUser\x12\x1c.flota.v1.CertifyUserRequest\x1a\x1c.flota.v1.CreateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nInviteUser\x12\x1b.flota.v1.InviteUserRequest\x1a\x1c.flota.v1.InviteUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10\x41\x63\x63\x65ptInvitation\x12!.flota.v1.AcceptInvitationRequest\x1a\".flota.v1.AcceptInvitationResponse\"\n\x8a\xc9\x18\x06\n\x02\x64\x01\x10\x01\x12S\n\nUpdateUser\x12\x1b.flota.v1.UpdateUserRequest\x1a\x1c.flota.v1.UpdateUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tGetCaller\x12\x1a.flota.v1.GetCallerRequest\x1a\x1b.flota.v1.GetCallerResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12\x65\n\x10RenewCertificate\x12!.flota.v1.RenewCertificateRequest\x1a\".flota.v1.RenewCertificateResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12P\n\tListUsers\x12\x1a.flota.v1.ListUsersRequest\x1a\x1b.flota.v1.ListUsersResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12S\n\nRemoveUser\x12\x1b.flota.v1.RemoveUserRequest\x1a\x1c.flota.v1.RemoveUserResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x12R\n\tHoldRight\x12\x1a.flota.v1.HoldRightRequest\x1a\x1b.flota.v1.HoldRightResponse\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,6 +36,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_USERS'].methods_by_name['CreateUser']._loaded_options = None
   _globals['_USERS'].methods_by_name['CreateUser']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
+  _globals['_USERS'].methods_by_name['CertifyUser']._loaded_options = None
+  _globals['_USERS'].methods_by_name['CertifyUser']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_USERS'].methods_by_name['InviteUser']._loaded_options = None
   _globals['_USERS'].methods_by_name['InviteUser']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_USERS'].methods_by_name['AcceptInvitation']._loaded_options = None
@@ -52,8 +54,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_USERS'].methods_by_name['RemoveUser']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
   _globals['_USERS'].methods_by_name['HoldRight']._loaded_options = None
   _globals['_USERS'].methods_by_name['HoldRight']._serialized_options = b'\212\311\030\006\n\002\004\001\020\001'
-  _globals['_USERROLE']._serialized_start=1937
-  _globals['_USERROLE']._serialized_end=2041
+  _globals['_USERROLE']._serialized_start=2027
+  _globals['_USERROLE']._serialized_end=2131
   _globals['_USER']._serialized_start=121
   _globals['_USER']._serialized_end=407
   _globals['_INVITATION']._serialized_start=409
@@ -64,38 +66,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CREATEUSERREQUEST']._serialized_end=688
   _globals['_CREATEUSERRESPONSE']._serialized_start=690
   _globals['_CREATEUSERRESPONSE']._serialized_end=793
-  _globals['_INVITEUSERREQUEST']._serialized_start=795
-  _globals['_INVITEUSERREQUEST']._serialized_end=919
-  _globals['_INVITEUSERRESPONSE']._serialized_start=921
-  _globals['_INVITEUSERRESPONSE']._serialized_end=1026
-  _globals['_ACCEPTINVITATIONREQUEST']._serialized_start=1028
-  _globals['_ACCEPTINVITATIONREQUEST']._serialized_end=1082
-  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_start=1084
-  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_end=1175
-  _globals['_UPDATEUSERREQUEST']._serialized_start=1178
-  _globals['_UPDATEUSERREQUEST']._serialized_end=1324
-  _globals['_UPDATEUSERRESPONSE']._serialized_start=1326
-  _globals['_UPDATEUSERRESPONSE']._serialized_end=1376
-  _globals['_GETCALLERREQUEST']._serialized_start=1378
-  _globals['_GETCALLERREQUEST']._serialized_end=1417
-  _globals['_GETCALLERRESPONSE']._serialized_start=1420
-  _globals['_GETCALLERRESPONSE']._serialized_end=1605
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=1607
-  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=1645
-  _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=1647
-  _globals['_RENEWCERTIFICATERESPONSE']._serialized_end=1708
-  _globals['_LISTUSERSREQUEST']._serialized_start=1710
-  _globals['_LISTUSERSREQUEST']._serialized_end=1728
-  _globals['_LISTUSERSRESPONSE']._serialized_start=1730
-  _globals['_LISTUSERSRESPONSE']._serialized_end=1780
-  _globals['_REMOVEUSERREQUEST']._serialized_start=1782
-  _globals['_REMOVEUSERREQUEST']._serialized_end=1815
-  _globals['_REMOVEUSERRESPONSE']._serialized_start=1817
-  _globals['_REMOVEUSERRESPONSE']._serialized_end=1837
-  _globals['_HOLDRIGHTREQUEST']._serialized_start=1839
-  _globals['_HOLDRIGHTREQUEST']._serialized_end=1914
-  _globals['_HOLDRIGHTRESPONSE']._serialized_start=1916
-  _globals['_HOLDRIGHTRESPONSE']._serialized_end=1935
-  _globals['_USERS']._serialized_start=2044
-  _globals['_USERS']._serialized_end=2845
+  _globals['_CERTIFYUSERREQUEST']._serialized_start=795
+  _globals['_CERTIFYUSERREQUEST']._serialized_end=883
+  _globals['_INVITEUSERREQUEST']._serialized_start=885
+  _globals['_INVITEUSERREQUEST']._serialized_end=1009
+  _globals['_INVITEUSERRESPONSE']._serialized_start=1011
+  _globals['_INVITEUSERRESPONSE']._serialized_end=1116
+  _globals['_ACCEPTINVITATIONREQUEST']._serialized_start=1118
+  _globals['_ACCEPTINVITATIONREQUEST']._serialized_end=1172
+  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_start=1174
+  _globals['_ACCEPTINVITATIONRESPONSE']._serialized_end=1265
+  _globals['_UPDATEUSERREQUEST']._serialized_start=1268
+  _globals['_UPDATEUSERREQUEST']._serialized_end=1414
+  _globals['_UPDATEUSERRESPONSE']._serialized_start=1416
+  _globals['_UPDATEUSERRESPONSE']._serialized_end=1466
+  _globals['_GETCALLERREQUEST']._serialized_start=1468
+  _globals['_GETCALLERREQUEST']._serialized_end=1507
+  _globals['_GETCALLERRESPONSE']._serialized_start=1510
+  _globals['_GETCALLERRESPONSE']._serialized_end=1695
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_start=1697
+  _globals['_RENEWCERTIFICATEREQUEST']._serialized_end=1735
+  _globals['_RENEWCERTIFICATERESPONSE']._serialized_start=1737
+  _globals['_RENEWCERTIFICATERESPONSE']._serialized_end=1798
+  _globals['_LISTUSERSREQUEST']._serialized_start=1800
+  _globals['_LISTUSERSREQUEST']._serialized_end=1818
+  _globals['_LISTUSERSRESPONSE']._serialized_start=1820
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1870
+  _globals['_REMOVEUSERREQUEST']._serialized_start=1872
+  _globals['_REMOVEUSERREQUEST']._serialized_end=1905
+  _globals['_REMOVEUSERRESPONSE']._serialized_start=1907
+  _globals['_REMOVEUSERRESPONSE']._serialized_end=1927
+  _globals['_HOLDRIGHTREQUEST']._serialized_start=1929
+  _globals['_HOLDRIGHTREQUEST']._serialized_end=2004
+  _globals['_HOLDRIGHTRESPONSE']._serialized_start=2006
+  _globals['_HOLDRIGHTRESPONSE']._serialized_end=2025
+  _globals['_USERS']._serialized_start=2134
+  _globals['_USERS']._serialized_end=3022
 # @@protoc_insertion_point(module_scope)

@@ -40,6 +40,11 @@ class UsersStub:
                 request_serializer=flota_dot_v1_dot_users__pb2.CreateUserRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
                 _registered_method=True)
+        self.CertifyUser = channel.unary_unary(
+                '/flota.v1.Users/CertifyUser',
+                request_serializer=flota_dot_v1_dot_users__pb2.CertifyUserRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
+                _registered_method=True)
         self.InviteUser = channel.unary_unary(
                 '/flota.v1.Users/InviteUser',
                 request_serializer=flota_dot_v1_dot_users__pb2.InviteUserRequest.SerializeToString,
@@ -88,6 +93,13 @@ class UsersServicer:
 
     def CreateUser(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CertifyUser(self, request, context):
+        """A further certificate for a user who exists. The earlier ones stay valid until they end.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -154,6 +166,11 @@ def add_UsersServicer_to_server(servicer, server):
             'CreateUser': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateUser,
                     request_deserializer=flota_dot_v1_dot_users__pb2.CreateUserRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.SerializeToString,
+            ),
+            'CertifyUser': grpc.unary_unary_rpc_method_handler(
+                    servicer.CertifyUser,
+                    request_deserializer=flota_dot_v1_dot_users__pb2.CertifyUserRequest.FromString,
                     response_serializer=flota_dot_v1_dot_users__pb2.CreateUserResponse.SerializeToString,
             ),
             'InviteUser': grpc.unary_unary_rpc_method_handler(
@@ -224,6 +241,33 @@ class Users:
             target,
             '/flota.v1.Users/CreateUser',
             flota_dot_v1_dot_users__pb2.CreateUserRequest.SerializeToString,
+            flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CertifyUser(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Users/CertifyUser',
+            flota_dot_v1_dot_users__pb2.CertifyUserRequest.SerializeToString,
             flota_dot_v1_dot_users__pb2.CreateUserResponse.FromString,
             options,
             channel_credentials,

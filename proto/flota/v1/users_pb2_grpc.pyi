@@ -36,6 +36,8 @@ class UsersStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> UsersAsyncStub: ...
     CreateUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.CreateUserRequest, _users_pb2.CreateUserResponse]
+    CertifyUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.CertifyUserRequest, _users_pb2.CreateUserResponse]
+    """A further certificate for a user who exists. The earlier ones stay valid until they end."""
     InviteUser: _grpc.UnaryUnaryMultiCallable[_users_pb2.InviteUserRequest, _users_pb2.InviteUserResponse]
     """Creates the user unless there is one, and replaces the user's open invitation."""
     AcceptInvitation: _grpc.UnaryUnaryMultiCallable[_users_pb2.AcceptInvitationRequest, _users_pb2.AcceptInvitationResponse]
@@ -60,6 +62,8 @@ class UsersAsyncStub(UsersStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateUser: _aio.UnaryUnaryMultiCallable[_users_pb2.CreateUserRequest, _users_pb2.CreateUserResponse]  # type: ignore[assignment]
+    CertifyUser: _aio.UnaryUnaryMultiCallable[_users_pb2.CertifyUserRequest, _users_pb2.CreateUserResponse]  # type: ignore[assignment]
+    """A further certificate for a user who exists. The earlier ones stay valid until they end."""
     InviteUser: _aio.UnaryUnaryMultiCallable[_users_pb2.InviteUserRequest, _users_pb2.InviteUserResponse]  # type: ignore[assignment]
     """Creates the user unless there is one, and replaces the user's open invitation."""
     AcceptInvitation: _aio.UnaryUnaryMultiCallable[_users_pb2.AcceptInvitationRequest, _users_pb2.AcceptInvitationResponse]  # type: ignore[assignment]
@@ -87,6 +91,14 @@ class UsersServicer(metaclass=_abc_1.ABCMeta):
         request: _users_pb2.CreateUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_users_pb2.CreateUserResponse, _abc.Awaitable[_users_pb2.CreateUserResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CertifyUser(
+        self,
+        request: _users_pb2.CertifyUserRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_users_pb2.CreateUserResponse, _abc.Awaitable[_users_pb2.CreateUserResponse]]:
+        """A further certificate for a user who exists. The earlier ones stay valid until they end."""
 
     @_abc_1.abstractmethod
     def InviteUser(

@@ -22,7 +22,7 @@ from flota.rpc.servers import node_server
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole, TaskState
-from tests.unit.cli.conftest import Flota
+from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
 DAY = datetime.timedelta(days=1)
@@ -201,6 +201,10 @@ def test_ci_needs_one_variable(flota: Flota, port: Port, monkeypatch, tmp_path: 
     assert done.lines == ["ci"]
     assert "is of a replaced root" in done.err
     assert not (tmp_path / "config").exists()
+    monkeypatch.setenv(
+        "FLOTA_CREDENTIALS", flota("-H", port.daemon.host, "user", "credentials", "ci", "--manager", port.address).out
+    )
+    assert flota("whoami", "--format", "{{.User}}") == Ran(0, "ci\n", "")
     monkeypatch.setenv("FLOTA_CREDENTIALS", value[:-20])
     cut = flota("whoami")
     assert (cut.status, value[20:40] in cut.err) == (125, False)
