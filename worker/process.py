@@ -21,6 +21,7 @@ from flota.base.background import cancel, essential
 from flota.door.proxy import close as close_door
 from flota.overlay import Network
 from flota.overlay.diagnostics.checkup import NetworkChecks
+from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
@@ -111,7 +112,10 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
 
     async def Status(self, request: AgentStatusRequest, context: Any) -> AgentStatusResponse:
         """Never fails."""
-        return self._worker.status()
+        status = self._worker.status()
+        if request.with_address_ranges:
+            status.address_ranges.extend(await asyncio.to_thread(read_ranges))
+        return status
 
     async def GetDiskUsage(self, request: GetDiskUsageRequest, context: Any) -> GetDiskUsageResponse:
         """Raises OSError."""

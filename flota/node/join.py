@@ -19,7 +19,6 @@ from flota.node import record as records
 from flota.node.child_config import BootstrapOptions
 from flota.node.forced_settings import apply_settings
 from flota.node.node import Node
-from flota.overlay.kernel.node_ranges import read_ranges
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import (
     DeadlineExceeded,
@@ -33,7 +32,8 @@ from flota.v1.ca_pb2 import WithdrawNodeRequest
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.control_pb2 import GetJoinTokensRequest, GetUnlockKeyRequest
 from flota.v1.control_pb2_grpc import ControlStub
-from flota.v1.local_pb2 import InitRequest, InitResponse, JoinRequest, JoinResponse
+from flota.v1.local_pb2 import AgentStatusRequest, InitRequest, InitResponse, JoinRequest, JoinResponse
+from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.process_pb2 import NodeRecord
 from flota.v1.raft_pb2 import RaftLeaveRequest
 from flota.v1.raft_pb2_grpc import RaftMembershipStub
@@ -62,7 +62,7 @@ async def init(node: Node, request: InitRequest) -> InitResponse:
         record.data_path_port = port
         record.managers.add(node_id=issued.node_id, address=record.advertise_address)
         node.record = record
-        request.address_ranges[:] = await _address_ranges(record)
+        request.address_ranges[:] = await _address_ranges(node, record)
         node.bootstrap = BootstrapOptions(request, root_key)
         # In this order: a worker that comes too early backs off for longer than both take.
         await node.manager.start(node.manager_config)
@@ -101,15 +101,24 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
     return JoinResponse(node_id=issued.node_id, role=issued.role, warnings=issued.warnings)
 
 
-async def _address_ranges(record: NodeRecord) -> list[str]:
-    """This machine's, and its advertised address, which no interface has behind NAT."""
-    return reported([*await asyncio.to_thread(read_ranges), record.data_path_address])
+async def _address_ranges(node: Node, record: NodeRecord) -> list[str]:
+    """This machine's, and its advertised address, which no interface has behind NAT. Raises a FlotaError."""
+    # The worker reads them: the daemon does without the overlay's modules.
+    try:
+        status = await AgentStub(node.worker.channel).Status(
+            AgentStatusRequest(with_address_ranges=True), wait_for_ready=True
+        )
+    except grpc.aio.AioRpcError as error:
+        raise error_from(error) from None
+    return reported([*status.address_ranges, record.data_path_address])
 
 
 async def _enrol(node: Node, request: JoinRequest, record: NodeRecord) -> IssuedIdentity:
     """Get a certificate, which makes us a node of the cluster, and keep it. Raises a FlotaError."""
     managers = [peer.address for peer in record.managers]
-    issued = await request_certificate(request.token, managers, request.availability, await _address_ranges(record))
+    issued = await request_certificate(
+        request.token, managers, request.availability, await _address_ranges(node, record)
+    )
     record.data_path_port = issued.data_path_port
     # Before our manager can become a voter: if it forgot its membership in a power failure, the quorum would miss it.
     storing = asyncio.create_task(asyncio.to_thread(records.store_joining, node.paths.record, record))

@@ -1944,12 +1944,17 @@ Global___PruneVolumesResponse: _TypeAlias = PruneVolumesResponse  # noqa: Y015
 class AgentStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WITH_ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
+    with_address_ranges: _builtins.bool
+    """Read the machine's addresses and routes now."""
     def __init__(
         self,
+        *,
+        with_address_ranges: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["with_address_ranges", b"with_address_ranges"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1967,6 +1972,7 @@ class AgentStatusResponse(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SESSION_ERROR_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
+    ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     runtime: _builtins.str
     runtime_version: _builtins.str
     containers_running: _builtins.int
@@ -1979,6 +1985,10 @@ class AgentStatusResponse(_message.Message):
     """Managers say that this node is not of their cluster any longer."""
     @_builtins.property
     def description(self) -> _objects_pb2.NodeDescription: ...
+    @_builtins.property
+    def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If asked for; as in NodeDescription."""
+
     def __init__(
         self,
         *,
@@ -1990,10 +2000,11 @@ class AgentStatusResponse(_message.Message):
         session: _builtins.bool = ...,
         session_error: _builtins.str = ...,
         removed: _builtins.bool = ...,
+        address_ranges: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["containers_running", b"containers_running", "description", b"description", "images", b"images", "removed", b"removed", "runtime", b"runtime", "runtime_version", b"runtime_version", "session", b"session", "session_error", b"session_error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "containers_running", b"containers_running", "description", b"description", "images", b"images", "removed", b"removed", "runtime", b"runtime", "runtime_version", b"runtime_version", "session", b"session", "session_error", b"session_error"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
