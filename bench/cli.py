@@ -1,106 +1,110 @@
-"""Latency of the command line: whole processes, from start to exit, `python -m bench.cli`.
+"""Latency of the command line beside Docker's clients: `python -m bench.cli`, as root.
 
-The daemon is that of the tests (tests/unit/cli/daemon.py): the real control API and store with a single-node Raft, on a
-unix socket, with some services and tasks. So the figures show the command's own time: Python's start, imports, the
-connection, the call, the table.
+Whole processes, from start to exit, against one lab: flota's through the daemon's socket, Docker's through its API of
+Docker. They take turns, so that a busy moment hits all alike. `make setup` fetches Docker's clients.
 """
 
 import argparse
+import compileall
 import os
 import statistics
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from flota.v1.control_pb2 import CreateServiceRequest
-from flota.v1.specs_pb2 import ServiceSpec
-from tests.unit.cli.daemon import Daemon
+from flota.lab import Lab
 
+ROOT = Path(__file__).parents[1]
 FLOTA = str(Path(sys.executable).with_name("flota"))
-SERVICES, TASKS = 50, 10
+DOCKERS = (ROOT / ".cache/docker/docker", ROOT / ".cache/buildx/bin/docker")
+SERVICES, TASKS = 10, 2
+COMMANDS = ("service ls", "node ls", "service ps s1", "service inspect s1", "--help")
+COMPLETED = "service ps s"
+# Aims: times Docker's time, and milliseconds for a completion.
+FACTOR, COMPLETION = 2.0, 50.0
 
 
-class Row(NamedTuple):
-    """One measurement; goals are in milliseconds, 0 = none."""
+class Run(NamedTuple):
+    """A command line; its output must contain `expected`."""
 
     argv: Sequence[str]
-    goal: float = 0
+    expected: str
+    variables: Mapping[str, str] = {}
 
 
-ROWS = (
-    Row((sys.executable, "-c", "pass")),
-    Row((FLOTA, "--help"), 80),
-    Row((FLOTA, "service", "create", "--help"), 100),
-    Row((FLOTA, "service", "ls"), 250),
-    Row((FLOTA, "service", "ls", "--format", "{{.Name}} {{.Replicas}}"), 250),
-    Row((FLOTA, "service", "ps", "s1"), 250),
-    Row((FLOTA, "service", "inspect", "s1"), 250),
-    Row((FLOTA, "service", "update", "--detach", "--force", "s1"), 300),
-    Row((FLOTA, "node", "ls"), 250),
-    Row((FLOTA, "version"), 250),
-)
+def milliseconds(run: Run, variables: Mapping[str, str]) -> float:
+    """Raises RuntimeError when the command fails, or prints something else."""
+    start = time.perf_counter()
+    done = subprocess.run(run.argv, capture_output=True, text=True, env={**variables, **run.variables}, check=False)
+    taken = time.perf_counter() - start
+    if done.returncode or run.expected not in done.stdout + done.stderr:
+        raise RuntimeError(f"{' '.join(run.argv)}: {done.stderr or done.stdout}")
+    return taken * 1000
 
 
-def measure(argv: Sequence[str], runs: int, env: dict[str, str]) -> list[tuple[float, float]]:
-    """Milliseconds of wall and of processor time, for each run. Raises CalledProcessError when one fails."""
-    times = []
-    for _ in range(runs):
-        start = time.perf_counter()
-        process = subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, env=env)
-        _, status, usage = os.wait4(process.pid, 0)
-        wall = time.perf_counter() - start
-        process.returncode = os.waitstatus_to_exitcode(status)
-        if process.returncode:
-            assert process.stderr is not None
-            raise subprocess.CalledProcessError(process.returncode, argv, stderr=process.stderr.read())
-        process.communicate()
-        times.append((wall * 1000, (usage.ru_utime + usage.ru_stime) * 1000))
-    return times
+def medians(runs: Sequence[Run], rounds: int, variables: Mapping[str, str]) -> list[float]:
+    """Of each run, in turns; a first round is not counted."""
+    times = [[milliseconds(run, variables) for run in runs] for _ in range(rounds + 1)]
+    return [statistics.median(column) for column in zip(*times[1:], strict=True)]
 
 
-async def fill(daemon: Daemon) -> None:
-    """Services with running tasks, on four nodes."""
-    nodes = ["m1", *("w1", "w2", "w3")]
-    for hostname in nodes[1:]:
-        await daemon.cluster.add_node(hostname)
-    for number in range(SERVICES):
-        spec = ServiceSpec()
-        spec.annotations.name = f"s{number}"
-        spec.task.container.image = "busybox:1.36"
-        spec.replicated.replicas = TASKS
-        await daemon.cluster.control.CreateService(CreateServiceRequest(spec=spec), None)
-        for slot in range(1, TASKS + 1):
-            await daemon.cluster.add_task(f"s{number}", slot, nodes[slot % len(nodes)])
+def completions(dockers: Sequence[str]) -> list[Run]:
+    """Older clients of Docker have their completion in the shell's script, and are left out."""
+    words = COMPLETED.split()
+    shell = {"_FLOTA_COMPLETE": "bash_complete", "COMP_WORDS": f"flota {COMPLETED}", "COMP_CWORD": str(len(words))}
+    able = [
+        one
+        for one in dockers
+        if not subprocess.run([one, "__complete", ""], capture_output=True, check=False).returncode
+    ]
+    return [Run([FLOTA], "s1", shell), *(Run([docker, "__complete", *words], "s1") for docker in able)]
+
+
+def report(dockers: Sequence[str], rounds: int, variables: Mapping[str, str]) -> bool:
+    """Prints the table; whether all aims were met. They are measured against the first client of Docker."""
+    versions = [subprocess.check_output([one, "--version"], text=True).split()[2].strip(",") for one in dockers]
+    print(f"medians of {rounds} runs, in milliseconds; {SERVICES} services with {TASKS} tasks each\n")
+    print(f"{'':<22}{'flota':>8}{'aim':>8}" + "".join(f"{f'docker {one}':>24}" for one in versions))
+
+    def row(name: str, runs: Sequence[Run], aim: float | None = None) -> bool:
+        own, *others = medians(runs, rounds, variables)
+        aim = FACTOR * others[0] if aim is None else aim
+        by_client = {run.argv[0]: f"{value:.0f}" for run, value in zip(runs[1:], others, strict=True)}
+        cells = "".join(f"{by_client.get(docker, ''):>24}" for docker in dockers)
+        print(f"{name:<22}{own:>8.0f}{f'{aim:.0f}' if aim else '':>8}{cells}", flush=True)
+        return not aim or own <= aim
+
+    met = [row("python -c pass", [Run([sys.executable, "-c", "pass"], "")], aim=0)]
+    for command in COMMANDS:
+        expected = {"node ls": "m1", "--help": "Usage"}.get(command, "s1")
+        met.append(row(command, [Run([program, *command.split()], expected) for program in (FLOTA, *dockers)]))
+    met.append(row("completion of a name", completions(dockers), COMPLETION))
+    return all(met)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cli", description=__doc__)
-    parser.add_argument("--runs", type=int, default=15, help="of each row; one more before, not counted (15)")
-    runs = parser.parse_args().runs
-    missed = False
-    with tempfile.TemporaryDirectory(prefix="flota-bench-cli-") as folder, Daemon(Path(folder)) as daemon:
-        daemon.begin()
-        daemon.run(fill(daemon))
-        env = os.environ | {"FLOTA_HOST": daemon.host}
-        print(f"{runs} runs each, {SERVICES} services with {TASKS} tasks each; milliseconds, whole process\n")
-        print(f"{'command':<58}{'goal':>6}{'median':>8}{'min':>7}{'max':>7}{'cpu':>7}")
-        for row in ROWS:
-            measure(row.argv, 1, env)
-            times = measure(row.argv, runs, env)
-            wall = [each for each, _ in times]
-            median = statistics.median(wall)
-            missed = missed or bool(row.goal and median > row.goal)
-            name = " ".join([Path(row.argv[0]).name, *row.argv[1:]])
-            goal = f"{row.goal:.0f}" if row.goal else ""
-            cpu = statistics.median(each for _, each in times)
-            print(f"{name:<58}{goal:>6}{median:>8.0f}{min(wall):>7.0f}{max(wall):>7.0f}{cpu:>7.0f}", flush=True)
-    if missed:
-        print("\na goal was missed", file=sys.stderr)
-    return int(missed)
+    parser.add_argument("--runs", type=int, default=15, help="of each command (15)")
+    parser.add_argument("--docker", action="append", metavar="PATH", help="a client of Docker to compare with")
+    given = parser.parse_args()
+    dockers = given.docker or [str(path) for path in DOCKERS if path.exists()]
+    if not dockers:
+        parser.error("no client of Docker: run make setup, or name one with --docker")
+    # As an installation has it.
+    for folder in ("flota", "proto", "stacks"):
+        compileall.compile_dir(ROOT / folder, quiet=1)
+    with Lab.up(f"bench-cli-{os.getpid()}", managers=1, workers=1) as lab:
+        manager = lab.nodes["m1"]
+        for number in range(SERVICES):
+            flags = ("--name", f"s{number}", "--replicas", str(TASKS), "--update-monitor", "0s", "--quiet")
+            manager.flota("service", "create", *flags, "busybox", "sleep", "3600")
+        met = report(dockers, given.runs, os.environ | manager.environment())
+    if not met:
+        print("\nan aim was missed", file=sys.stderr)
+    return int(not met)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,6 @@
 
 import sys
 
-from flota.cli.main import main
+from flota.cli.entry import main
 
 sys.exit(main())

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass
+from typing import NamedTuple
 
 import click
 
@@ -15,14 +15,11 @@ from flota.cli import completion
 from flota.cli.failures import report
 from flota.cli.groups import Group, Lazy
 from flota.cli.screen import guarded
+from flota.cli.variables import COMPLETE_VARIABLE
 from flota.client.addresses import DEFAULT_HOST
 
-# Set by the shells' completion scripts (flota completion).
-COMPLETE_VARIABLE = "_FLOTA_COMPLETE"
 
-
-@dataclass(frozen=True)
-class Settings:
+class Settings(NamedTuple):
     """Settings common to all commands."""
 
     # -H and --context as given: client.targets says where a command goes.

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable
-from typing import Concatenate, ParamSpec
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Concatenate, ParamSpec
 
 import click
 
 from flota.client.session import Session, connect
 from flota.client.targets import target_of
 
-__all__ = ["Session", "talks", "warn"]
+__all__ = ["Session", "reads", "talks", "warn"]
 
 P = ParamSpec("P")
 
@@ -42,5 +42,23 @@ def talks(
                 await function(session, *args, **kwargs)
 
         asyncio.run(run())
+
+    return callback
+
+
+def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]) -> Callable[P, None]:
+    """`talks` for a command that makes only unary calls and uses nothing of asyncio: it starts in half the time."""
+
+    @functools.wraps(function)
+    def callback(*args: P.args, **kwargs: P.kwargs) -> None:
+        settings = click.get_current_context().find_root().obj
+        target = target_of(settings.host, settings.context)
+        if settings.consistency or not target.address.startswith("unix://"):
+            talks(function)(*args, **kwargs)
+            return
+        from flota.client.direct import DirectSession
+
+        session = DirectSession(target, warn, _warn_stale)
+        session.run(function(session, *args, **kwargs))
 
     return callback

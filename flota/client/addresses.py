@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 
+from flota.client.choice import DEFAULT_HOST as DEFAULT_HOST
 from flota.client.errors import InvalidInput
 
-# The same as flota.rpc.channels.DEFAULT_HOST; importing that would import gRPC.
-DEFAULT_HOST = "unix:///run/flota/flota.sock"
 TCP, SSH = "tcp://", "ssh://"
 MANAGER_PORT = 2377
 # The first line of `flota dial-stdio`. What a login script prints before it is skipped.

@@ -13,11 +13,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from flota.client import choice
 from flota.client.addresses import address_of
 from flota.client.errors import ClientError, Conflict, InvalidInput, Missing
 
-# The context that always exists: this machine's daemon.
-DEFAULT = "default"
+DEFAULT = choice.DEFAULT_CONTEXT
+current = choice.current_context
 _NAME = r"[a-zA-Z0-9][a-zA-Z0-9_.+-]{0,62}"
 _FILE = "context.json"
 
@@ -43,7 +44,7 @@ class Context(NamedTuple):
 
 
 def home() -> Path:
-    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "flota"
+    return Path(choice.home())
 
 
 def check_name(name: str) -> None:
@@ -114,19 +115,11 @@ def remove(name: str) -> None:
     shutil.rmtree(_directory(name))
 
 
-def current() -> str:
-    """The name that `use` was given last."""
-    try:
-        return (home() / "current-context").read_text(errors="replace").strip() or DEFAULT
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
-        return DEFAULT
-
-
 def use(name: str) -> None:
     """Send later commands to this context. Raises Missing."""
     if name != DEFAULT:
         load(name)
-    replace_file(home() / "current-context", f"{name}\n".encode())
+    replace_file(home() / choice.CURRENT_FILE, f"{name}\n".encode())
 
 
 def replace_file(path: Path, data: bytes) -> None:

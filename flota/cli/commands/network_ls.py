@@ -21,7 +21,7 @@ from flota.cli.options import (
     quiet_option,
 )
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads, talks
 from flota.client import lookup
 from flota.client.errors import Missing
 
@@ -62,7 +62,7 @@ _MORE = {
 @format_option
 @no_trunc_option
 @quiet_option()
-@talks
+@reads
 async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_trunc: bool, quiet: bool) -> None:
     """List networks."""
     wanted = Filters(filters, _FILTERS)

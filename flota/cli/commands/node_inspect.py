@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option, pretty_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.client import lookup
 
 
@@ -23,7 +23,7 @@ from flota.client import lookup
 @inspect_format_option
 @pretty_option
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
-@talks
+@reads
 async def inspect(session: Session, nodes: tuple[str, ...], form: str | None, pretty: bool) -> None:
     """Show nodes as JSON in the format of Docker's API, or with --pretty as text.
 

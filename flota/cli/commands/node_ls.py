@@ -10,7 +10,7 @@ from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 
 if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Cluster, Node
@@ -40,19 +40,18 @@ _MORE = {"Self": "", "TLSStatus": "TLS STATUS", "Address": "ADDRESS", "Labels": 
 @filter_option(*_FILTERS)
 @format_option
 @quiet_option()
-@talks
+@reads
 async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
     """List the nodes of the swarm; * marks the one you are connected to."""
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("role", ("worker", "manager"))
     wanted.one_of("membership", ("accepted",))
-    import asyncio
 
     from flota.client.human import natural
     from flota.specs.docker_api.responses import role
     from flota.v1.control_pb2 import GetClusterRequest, ListNodesRequest
 
-    answer, here, there = await asyncio.gather(
+    answer, here, there = await session.gather(
         session.control.ListNodes(ListNodesRequest()),
         session.info(),
         session.control.GetCluster(GetClusterRequest()),

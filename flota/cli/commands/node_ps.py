@@ -9,7 +9,7 @@ from flota.cli.failures import fail_with
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.cli.task_filters import check_states, passes
 from flota.client import lookup
 
@@ -26,7 +26,7 @@ _FILTERS = ("id", "name", "label", "desired-state")
 @no_trunc_option
 @quiet_option()
 @click.argument("nodes", nargs=-1, metavar="[NODE...]", shell_complete=completion.nodes)
-@talks
+@reads
 async def ps(
     session: Session,
     nodes: tuple[str, ...],
@@ -39,7 +39,6 @@ async def ps(
     """List the tasks on nodes (default: self, the node you are connected to)."""
     wanted = Filters(filters, _FILTERS)
     check_states(wanted)
-    import asyncio
 
     from flota.cli.output.tasks import hostnames, print_tasks
     from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListTasksRequest
@@ -47,7 +46,7 @@ async def ps(
     found, failures = await lookup.each(session, lookup.node, nodes or ("self",))
     if found:
         request = ListTasksRequest(filters=ListFilters(node_ids=[node.id for node in found]))
-        answer, listed = await asyncio.gather(
+        answer, listed = await session.gather(
             session.control.ListTasks(request), session.control.ListNodes(ListNodesRequest())
         )
         names = hostnames(listed.nodes)

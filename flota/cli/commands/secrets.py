@@ -19,7 +19,7 @@ from flota.cli.options import (
     refused_option,
     result_format_option,
 )
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads, talks
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def _ls(kind: Kind) -> click.Command:
     @filter_option(*_FILTERS)
     @format_option
     @quiet_option()
-    @talks
+    @reads
     async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
         from flota.cli.filters import Filters
         from flota.cli.output.secrets import CONFIG_COLUMNS, SECRET_COLUMNS, print_files

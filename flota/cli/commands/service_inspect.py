@@ -10,7 +10,7 @@ from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option, pretty_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.client import lookup
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 @inspect_format_option
 @pretty_option
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=completion.services)
-@talks
+@reads
 async def inspect(session: Session, services: tuple[str, ...], form: str | None, pretty: bool) -> None:
     """Show services as JSON in the format of Docker's API, or with --pretty as text."""
     from flota.specs.docker_api import responses as docker_api
@@ -36,12 +36,11 @@ async def inspect(session: Session, services: tuple[str, ...], form: str | None,
     if not pretty:
         await inspect_each(session, services, lookup.service, docker_api.service, form)
         return
-    import asyncio
 
     from flota.cli.output.pretty_service import pretty_service
     from flota.v1.control_pb2 import ListNetworksRequest, ListServiceStatusesRequest
 
-    networks, answer = await asyncio.gather(
+    networks, answer = await session.gather(
         session.control.ListNetworks(ListNetworksRequest()),
         session.control.ListServiceStatuses(ListServiceStatusesRequest()),
     )

@@ -7,7 +7,7 @@ import click
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 
 _FILTERS = ("id", "label", "mode", "name")
 _MODES = ("replicated", "global", "replicated-job", "global-job")
@@ -25,18 +25,17 @@ _MODES = ("replicated", "global", "replicated-job", "global-job")
 @format_option
 @no_trunc_option
 @quiet_option()
-@talks
+@reads
 async def ls(session: Session, filters: tuple[str, ...], form: str | None, no_trunc: bool, quiet: bool) -> None:
     """List services, and how many of their tasks run."""
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("mode", _MODES)
-    import asyncio
 
     from flota.cli.output.services import print_services
     from flota.client.summaries import mode_words
     from flota.v1.control_pb2 import ListServicesRequest, ListServiceStatusesRequest
 
-    listed, counted = await asyncio.gather(
+    listed, counted = await session.gather(
         session.control.ListServices(ListServicesRequest()),
         session.control.ListServiceStatuses(ListServiceStatusesRequest()),
     )

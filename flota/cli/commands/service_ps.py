@@ -9,7 +9,7 @@ from flota.cli.failures import fail_with
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.cli.task_filters import check_states, passes
 from flota.client import lookup
 
@@ -31,7 +31,7 @@ _FILTERS = ("id", "name", "node", "desired-state")
 @click.option("--why", is_flag=True, help="Add the latest scheduling decision for each task.")
 @quiet_option()
 @click.argument("services", nargs=-1, required=True, metavar="SERVICE...", shell_complete=completion.services)
-@talks
+@reads
 async def ps(
     session: Session,
     services: tuple[str, ...],
@@ -45,7 +45,6 @@ async def ps(
     """List the tasks of services: those that run, and those that ran before them."""
     wanted = Filters(filters, _FILTERS)
     check_states(wanted)
-    import asyncio
 
     from flota.cli.output.tasks import hostnames, nothing_listens, print_tasks
     from flota.client.summaries import display_name
@@ -56,7 +55,7 @@ async def ps(
     found, failures = await lookup.each(session, lookup.service, services)
     if found:
         request = ListTasksRequest(filters=ListFilters(service_ids=[service.id for service in found]))
-        answer, nodes = await asyncio.gather(
+        answer, nodes = await session.gather(
             session.control.ListTasks(request), session.control.ListNodes(ListNodesRequest())
         )
         names = hostnames(nodes.nodes)

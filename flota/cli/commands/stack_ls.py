@@ -10,7 +10,7 @@ from flota.cli import completion
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads, talks
 from flota.client.names import suggestion_from
 
 _FILTERS = ("id", "label", "mode", "name")
@@ -51,7 +51,7 @@ async def ls(session: Session, form: str | None) -> None:
 @no_trunc_option
 @quiet_option()
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
-@talks
+@reads
 async def services(
     session: Session, name: str, filters: tuple[str, ...], form: str | None, no_trunc: bool, quiet: bool
 ) -> None:

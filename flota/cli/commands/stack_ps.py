@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.cli.task_filters import check_states, passes
 from flota.client.names import no_such_stack
 
@@ -29,7 +29,7 @@ _FILTERS = ("id", "name", "node", "desired-state")
 @no_trunc_option
 @quiet_option()
 @click.argument("name", metavar="STACK", shell_complete=completion.stacks)
-@talks
+@reads
 async def ps(
     session: Session,
     name: str,

@@ -8,7 +8,7 @@ from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.client import lookup
 
 
@@ -18,7 +18,7 @@ from flota.client import lookup
 )
 @inspect_format_option
 @click.argument("tasks", nargs=-1, required=True, metavar="TASK...", shell_complete=completion.tasks)
-@talks
+@reads
 async def inspect(session: Session, tasks: tuple[str, ...], form: str | None) -> None:
     """Show tasks as JSON in the format of Docker's API."""
     from flota.specs.docker_api import responses

@@ -7,7 +7,7 @@ import click
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
-from flota.cli.session import Session, talks
+from flota.cli.session import Session, reads
 from flota.cli.task_filters import check_states, passes
 
 _FILTERS = ("id", "name", "node", "label", "desired-state")
@@ -23,7 +23,7 @@ _FILTERS = ("id", "name", "node", "label", "desired-state")
 @no_resolve_option
 @no_trunc_option
 @quiet_option()
-@talks
+@reads
 async def ls(
     session: Session,
     everything: bool,
@@ -36,13 +36,12 @@ async def ls(
     """List the tasks of the whole swarm that are running or about to run."""
     wanted = Filters(filters, _FILTERS)
     check_states(wanted)
-    import asyncio
 
     from flota.cli.output.tasks import hostnames, print_tasks
     from flota.v1.control_pb2 import ListNodesRequest, ListTasksRequest
     from flota.v1.task_states import is_terminal, is_wanted
 
-    answer, listed = await asyncio.gather(
+    answer, listed = await session.gather(
         session.control.ListTasks(ListTasksRequest()), session.control.ListNodes(ListNodesRequest())
     )
     names = hostnames(listed.nodes)

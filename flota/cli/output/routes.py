@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import re
 import time
@@ -10,11 +9,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-import grpc
-import grpc.aio
-
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
+from flota.client.errors import status_of
 from flota.rpc.auth.site_certificates import Summary, preference, wildcard_of
 from flota.specs.routing.matching import Request, route_for, tls_for
 from flota.specs.syntax.routes import PROTOCOLS
@@ -54,7 +51,7 @@ class Listing:
 
 async def listing(session: Session) -> Listing:
     """Raises AioRpcError."""
-    answer, nodes = await asyncio.gather(
+    answer, nodes = await session.gather(
         session.control.ListRoutes(ListRoutesRequest()), session.control.ListNodes(ListNodesRequest())
     )
     return Listing(answer, _faults(nodes.nodes))
@@ -64,8 +61,8 @@ async def listing_if_known(session: Session, nodes: Iterable[Node]) -> Listing:
     """Without routes if the managers are of an earlier release."""
     try:
         answer = await session.control.ListRoutes(ListRoutesRequest())
-    except grpc.aio.AioRpcError as error:
-        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
+    except Exception as error:
+        if status_of(error) not in ("UNIMPLEMENTED", "PERMISSION_DENIED"):
             raise
         answer = ListRoutesResponse()
     return Listing(answer, _faults(nodes))

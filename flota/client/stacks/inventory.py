@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
@@ -62,7 +61,7 @@ async def inventory(session: Session, name: str) -> Inventory:
     from flota.v1.control_pb2 import ListConfigsRequest, ListNetworksRequest, ListSecretsRequest
 
     mine = of_stack(name)
-    services, networks, secrets, configs = await asyncio.gather(
+    services, networks, secrets, configs = await session.gather(
         services_of(session, name),
         session.control.ListNetworks(ListNetworksRequest(filters=mine)),
         session.control.ListSecrets(ListSecretsRequest(filters=mine)),

@@ -1,0 +1,16 @@
+"""The `flota` program. It answers the commonest completions before anything else is loaded."""
+
+import os
+
+from flota.cli.variables import COMPLETE_VARIABLE
+
+
+def main() -> int:
+    if instruction := os.environ.get(COMPLETE_VARIABLE):
+        from flota.cli.quick_completion import complete
+
+        if complete(instruction):
+            return 0
+    from flota.cli.main import main as run
+
+    return run()

@@ -1,0 +1,119 @@
+"""Completes names after the everyday commands without click, protobuf or gRPC: `flota service logs w<Tab>`.
+
+It takes only lines without flags or quotes, for this machine's daemon. Everything else goes to click and completion.py,
+which give the same answers; a test compares the two.
+"""
+
+import os
+
+from flota.client.choice import choose
+from flota.rpc import direct
+
+# By command: the kinds of names that its argument takes, and whether it takes several.
+ARGUMENTS = {
+    "logs": ("service stack", False),
+    **{f"service {word}": ("service", True) for word in ("ps", "inspect", "rm", "restart", "stop", "start")},
+    **{f"service {word}": ("service", False) for word in ("logs", "update", "rollback", "explain", "history")},
+    **{f"stack {word}": ("stack", False) for word in ("ps", "services", "logs")},
+    "stack rm": ("stack", True),
+    **{f"node {word}": ("node", True) for word in ("ps", "inspect", "rm", "promote", "demote")},
+    "node update": ("node", False),
+    **{f"{kind} {word}": (kind, True) for kind in ("network", "secret") for word in ("inspect", "rm")},
+}
+# By kind: the call that lists it, and the numbers of the fields that lead from its answer to the names. The numbers of
+# released fields never change.
+_ANNOTATIONS = (1, 3, 1)
+_LISTS = {
+    "service": ("ListServices", (*_ANNOTATIONS, 1)),
+    "stack": ("ListServices", (*_ANNOTATIONS, 2)),
+    "network": ("ListNetworks", (*_ANNOTATIONS, 1)),
+    "secret": ("ListSecrets", (*_ANNOTATIONS, 1)),
+    "node": ("ListNodes", (1, 4, 1)),
+}
+_STACK_LABEL = b"com.docker.stack.namespace"
+# An entry as click's script for each shell reads it.
+_ENTRIES = {"bash_complete": "plain,{}", "zsh_complete": "plain\n{}\n_", "fish_complete": "plain,{}"}
+# Seconds; FLOTA_COMPLETION_SECONDS overrides it.
+PATIENCE = 1.0
+
+
+def complete(instruction: str) -> bool:
+    """Print the completions; False, with nothing printed, for a line that click has to complete."""
+    host = choose()[0]
+    if instruction not in _ENTRIES or not host.startswith("unix:///") or (typed := _typed(instruction)) is None:
+        return False
+    words, incomplete = typed
+    length = 1 if words[:1] == ["logs"] else 2
+    kinds, several = ARGUMENTS.get(" ".join(words[:length]), ("", False))
+    given = words[length:]
+    if not kinds or (given and not several):
+        return False
+    names = _names(host.removeprefix("unix://"), kinds.split())
+    if names is None:
+        return False
+    fitting = sorted(name for name in names.difference(given) if name and name.startswith(incomplete))
+    print("\n".join(map(_ENTRIES[instruction].format, fitting)))
+    return True
+
+
+def _typed(instruction: str) -> tuple[list[str], str] | None:
+    """The whole words after `flota`, and the one at the cursor; None when one is a flag or is quoted."""
+    line, cursor = os.environ.get("COMP_WORDS", ""), os.environ.get("COMP_CWORD", "")
+    words = line.split()[1:]
+    if any(sign in line + cursor for sign in "\"'\\=") or any(word.startswith("-") for word in words):
+        return None
+    if instruction == "fish_complete":
+        # Fish names the word itself, the others its place.
+        return words[:-1] if words[-1:] == [cursor] else words, cursor
+    if not cursor.isdecimal() or (place := int(cursor) - 1) < 0:
+        return None
+    return words[:place], "".join(words[place : place + 1])
+
+
+def _names(socket: str, kinds: list[str]) -> set[str] | None:
+    import time
+
+    try:
+        patience = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or PATIENCE)
+        began = time.monotonic()
+        answer = direct.read(socket, f"/flota.v1.Control/{_LISTS[kinds[0]][0]}", b"", patience)
+    except (ValueError, OverflowError):
+        return None
+    if answer is None:
+        # A daemon that is silent would be so a second time.
+        return set() if time.monotonic() - began >= patience else None
+    names = {"self"} if "node" in kinds else set()
+    for kind in kinds:
+        found = [answer]
+        for number in _LISTS[kind][1]:
+            found = [value for message in found for value in _values(message, number)]
+        if kind == "stack":
+            found = [value for label in found if _values(label, 1) == [_STACK_LABEL] for value in _values(label, 2)]
+        names.update(value.decode() for value in found)
+    return names
+
+
+def _values(message: bytes, number: int) -> list[bytes]:
+    """The values of a field that is a text or a message, in protobuf's wire format."""
+    values, at = [], 0
+    while at < len(message):
+        tag, at = _varint(message, at)
+        wire_type = tag & 7
+        if wire_type == 0:
+            _, at = _varint(message, at)
+        elif wire_type == 2:
+            length, at = _varint(message, at)
+            if tag >> 3 == number:
+                values.append(message[at : at + length])
+            at += length
+        else:
+            at += 8 if wire_type == 1 else 4
+    return values
+
+
+def _varint(message: bytes, at: int) -> tuple[int, int]:
+    value = shift = 0
+    while message[at] & 0x80:
+        value |= (message[at] & 0x7F) << shift
+        at, shift = at + 1, shift + 7
+    return value | message[at] << shift, at + 1

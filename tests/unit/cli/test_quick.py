@@ -1,0 +1,101 @@
+"""The commands that people wait for most load little, and answer as they do the long way."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from flota.cli import quick_completion
+from flota.cli.main import main
+from flota.rpc import direct
+from flota.rpc.staleness import mark_stale
+from flota.v1.control_pb2 import GetConfigRequest, GetConfigResponse, GetServiceRequest
+from tests.unit.cli.conftest import Flota
+from tests.unit.cli.daemon import Daemon
+
+STACK = "com.docker.stack.namespace=shop"
+
+
+@pytest.fixture
+def filled(swarm: Daemon, flota: Flota) -> Daemon:
+    flota("service", "create", "-d", "--name", "shop_web", "--label", "a=b", "--label", STACK, "busybox")
+    flota("service", "create", "-d", "--name", "site", "--route", "site.test", "busybox")
+    flota("network", "create", "shared")
+    flota("secret", "create", "seal", "/etc/hostname")
+    swarm.run(swarm.cluster.add_node("s1"))
+    swarm.run(swarm.cluster.add_task("site", 1, "m1"))
+    return swarm
+
+
+def loaded(code: str, *heavy: str, **variables: str) -> str:
+    code = f"import sys\n{code}\nprint([name for name in {heavy} if name in sys.modules])"
+    done = subprocess.run(
+        [sys.executable, "-c", code], env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_reading_loads_neither_grpc_nor_asyncio(filled: Daemon) -> None:
+    commands = ["service ls", "service ps site", "service inspect site", "service inspect --pretty site", "node ls"]
+    commands += [
+        "node ps",
+        "node inspect m1",
+        "stack ps shop",
+        "stack services shop",
+        "network ls",
+        "secret ls",
+    ]
+    code = f"from flota.cli.main import main\nassert not any(main(one.split()) for one in {commands})"
+    assert loaded(code, "grpc", "asyncio").endswith("\n[]\n")
+
+
+def test_completing_a_name_loads_neither_click_nor_protobuf(filled: Daemon) -> None:
+    shell = {"_FLOTA_COMPLETE": "bash_complete", "COMP_WORDS": "flota service ps si", "COMP_CWORD": "3"}
+    said = loaded(
+        "from flota.cli.entry import main\nmain()", "click", "google.protobuf", FLOTA_COMPLETION_SECONDS="60", **shell
+    )
+    assert said == "plain,site\n[]\n"
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
+def test_quick_completions_are_those_of_click(shell: str, filled: Daemon, monkeypatch, capfd) -> None:
+    monkeypatch.setenv("FLOTA_COMPLETION_SECONDS", "60")
+    monkeypatch.setenv("_FLOTA_COMPLETE", f"{shell}_complete")
+    lines = [f"flota {command} s" for command in quick_completion.ARGUMENTS if shell == "bash"]
+    lines += [
+        f"flota {command} site "
+        for command, (_, many) in quick_completion.ARGUMENTS.items()
+        if many and shell == "bash"
+    ]
+    for line in [*lines, "flota logs s", "flota service rm site ", "flota node ps "]:
+        words = line.split(" ")
+        monkeypatch.setenv("COMP_WORDS", line)
+        monkeypatch.setenv("COMP_CWORD", words[-1] if shell == "fish" else str(len(words) - 1))
+        assert quick_completion.complete(f"{shell}_complete")
+        quick = capfd.readouterr().out
+        with pytest.raises(SystemExit):
+            main()
+        assert quick == capfd.readouterr().out != "\n", line
+
+
+def test_a_direct_read_takes_large_answers_and_only_success(swarm: Daemon, flota: Flota, tmp_path) -> None:
+    (tmp_path / "large").write_bytes(content := os.urandom(400_000))
+    flota("config", "create", "large", str(tmp_path / "large"))
+    request = GetConfigRequest(config_id="large").SerializeToString()
+    answer = direct.read(str(swarm.path), "/flota.v1.Control/GetConfig", request)
+    assert GetConfigResponse.FromString(answer).config.spec.data == content
+    request = GetServiceRequest(service_id="none").SerializeToString()
+    assert direct.read(str(swarm.path), "/flota.v1.Control/GetService", request) is None
+    assert direct.read(str(tmp_path / "none"), "/flota.v1.Control/ListServices", b"") is None
+
+
+def test_a_stale_answer_is_still_warned_of(swarm: Daemon, flota: Flota, monkeypatch) -> None:
+    async def stale():
+        mark_stale("no leader")
+        return swarm.cluster.store
+
+    monkeypatch.setattr(swarm.control, "_fresh", stale)
+    done = flota("service", "ls")
+    assert (done.status, done.err) == (0, "flota: warning: this may be old: no leader\n")
