@@ -13,6 +13,7 @@ from tests.cluster.backups.servers import sshd
 from tests.cluster.waiting import wait_until
 
 
+@pytest.mark.soak
 @pytest.mark.needs("sshd", "ssh")
 def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=3, workers=1)
