@@ -73,7 +73,7 @@ def _answer(connection: socket.socket) -> bytes:
                 raise _GiveUp
             if kind == _DATA:
                 body += payload
-                if body[:1] not in (b"", b"\0") or 5 + int.from_bytes(body[1:5]) > _WINDOW:
+                if any(body[:1]) or 5 + int.from_bytes(body[1:5]) > _WINDOW:
                     # Compressed, or too large.
                     raise _GiveUp
             elif kind == _HEADERS and flags & _END_HEADERS:
