@@ -96,7 +96,7 @@ def main() -> int:
     # As an installation has it.
     for folder in ("flota", "proto", "stacks"):
         compileall.compile_dir(ROOT / folder, quiet=1)
-    with Lab.up(f"bench-cli-{os.getpid()}", managers=1, workers=1) as lab:
+    with Lab.up(f"cli-{os.getpid()}", managers=1, workers=1) as lab:
         manager = lab.nodes["m1"]
         for number in range(SERVICES):
             flags = ("--name", f"s{number}", "--replicas", str(TASKS), "--update-monitor", "0s", "--quiet")

@@ -18,7 +18,7 @@ async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str],
     """Call `act` for each and print what it returns. Raises CommandFailed with all that went wrong."""
     import grpc
 
-    from flota.client.session import failure_of
+    from flota.client.names import explained
 
     failures = []
     for each in wanted:
@@ -27,7 +27,7 @@ async def for_each(session: Session, wanted: Iterable[str], act: Callable[[str],
         except ClientError as failure:
             failures.append(str(failure))
         except grpc.aio.AioRpcError as error:
-            failures.append(str(failure_of(error, session.host)))
+            failures.append(str(await explained(session, error)))
         else:
             click.echo(line)
     fail_with(failures)

@@ -8,6 +8,8 @@ from typing import Any, Concatenate, ParamSpec
 
 import click
 
+from flota.client.errors import status_of
+from flota.client.names import explained
 from flota.client.session import Session, connect
 from flota.client.targets import target_of
 
@@ -39,7 +41,12 @@ def talks(
 
         async def run() -> None:
             async with connect(target, settings.consistency, warn, _warn_stale) as session:
-                await function(session, *args, **kwargs)
+                try:
+                    await function(session, *args, **kwargs)
+                except Exception as error:
+                    if not status_of(error):
+                        raise
+                    raise await explained(session, error) from error
 
         asyncio.run(run())
 

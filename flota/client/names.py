@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
-from flota.client.errors import Missing, status_of
+from flota.client.errors import ClientError, Missing, status_of
 from flota.client.human import suggestion
 
 if TYPE_CHECKING:
     from flota.client.session import Session
 
 STACK_LABEL = "com.docker.stack.namespace"
+# How managers say that they lack an object: its kind and its name.
+_NOT_FOUND = r"\b(\w+) (\S+) not found$|\bno such (?:task or )?(\w+): (\S+)$"
 
 
 async def names_of(session: Session, kind: str) -> list[str]:
-    """`kind` is service, stack, node, network, secret or config; others have none."""
+    """`kind` is service, stack, node, network, secret, config or user; others have none."""
     from flota.v1 import control_pb2 as pb
 
     control = session.control
@@ -35,6 +38,10 @@ async def names_of(session: Session, kind: str) -> list[str]:
 
             configs = (await control.ListConfigs(pb.ListConfigsRequest())).configs
             return [one.spec.annotations.name for one in configs if not is_record(one)]
+        case "user":
+            from flota.v1.users_pb2 import ListUsersRequest
+
+            return [one.name for one in (await session.users.ListUsers(ListUsersRequest())).users]
     return []
 
 
@@ -50,3 +57,12 @@ async def suggestion_from(session: Session, wanted: str, *kinds: str) -> str:
 
 async def no_such_stack(session: Session, name: str) -> Missing:
     return Missing(f"nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}")
+
+
+async def explained(session: Session, error: BaseException) -> ClientError:
+    """The typed error for gRPC's error; if a manager lacks an object, with the nearest name."""
+    failure = session.failure(error)
+    if status_of(error) in ("NOT_FOUND", "INVALID_ARGUMENT") and (found := re.search(_NOT_FOUND, str(failure)[-300:])):
+        kind, name = filter(None, found.groups())
+        return type(failure)(f"{failure}{await suggestion_from(session, name, kind)}")
+    return failure

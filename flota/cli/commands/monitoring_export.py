@@ -11,6 +11,7 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client.errors import NodeOnly
 
 if TYPE_CHECKING:
     from flota.cli.monitoring.scraping import Place
@@ -45,7 +46,7 @@ async def export(session: Session, directory: Path, discovery: str, force: bool)
     files = found | stack.COMMON | {"compose.yml": stack.compose(found, socket=discovery == "swarm")}
     _write(directory, files, force)
     # The files can be used without a daemon, too.
-    with suppress(grpc.aio.AioRpcError):
+    with suppress(grpc.aio.AioRpcError, NodeOnly):
         addresses = (await session.local.Info(InfoRequest())).metrics_addresses
         if addresses and all(only_here(address) for address in addresses):
             click.echo(f"Nodes do not answer Prometheus yet: start their daemons with {OPEN_METRICS}", err=True)

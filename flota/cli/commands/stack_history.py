@@ -11,6 +11,7 @@ from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.cli.options import detach_option, format_option, no_trunc_option, quiet_option, timeout_option
 from flota.cli.session import Session, talks
+from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
     from flota.client.stacks.inventory import Revision
@@ -44,7 +45,7 @@ async def history(session: Session, name: str, form: str | None, no_trunc: bool,
         raise CommandFailed(
             f"stack {name} has no history: it was not deployed with this version of flota"
             if await inventory.inventory(session, name)
-            else f"nothing found in stack: {name}"
+            else f"nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}"
         )
     columns = (
         Column("Revision", "REVISION"),

@@ -8,6 +8,7 @@ from flota.cli import completion
 from flota.cli.failures import fail_with
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+from flota.client.names import suggestion_from
 
 
 @click.command(cls=Command, examples=["flota stack rm shop", "flota stack rm --detach shop monitoring"])
@@ -29,6 +30,6 @@ async def rm(session: Session, names: tuple[str, ...], detach: bool) -> None:
         with printing(name) as printer:
             left = await remove(session, name, detach, printer)
             if left is None:
-                click.echo(f"Nothing found in stack: {name}", err=True)
+                click.echo(f"Nothing found in stack: {name}{await suggestion_from(session, name, 'stack')}", err=True)
             failures += left or []
     fail_with(f"failed to remove {failure}" for failure in failures)

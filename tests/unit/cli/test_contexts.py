@@ -270,6 +270,7 @@ def test_status_says_what_needs_attention(swarm: Daemon, flota: Flota) -> None:
 
 def test_a_mistyped_name_gets_the_nearest_one(swarm: Daemon, flota: Flota) -> None:
     flota("service", "create", "-d", "--name", "shop_web", "--label", "com.docker.stack.namespace=shop", "busybox")
+    flota("user", "invite", "anna", "--role", "viewer")
     for command, near in {
         "service ps shop_wbe": "shop_web",
         "service rm web": "shop_web",
@@ -277,6 +278,9 @@ def test_a_mistyped_name_gets_the_nearest_one(swarm: Daemon, flota: Flota) -> No
         "service logs shopweb": "shop_web",
         "logs shpo": "shop",
         "stack ps shpo": "shop",
+        "stack rm shpo": "shop",
+        "user rm ana": "anna",
+        "service create --network ingres busybox": "ingress",
         "node inspect M1": "m1",
         "network inspect ingres": "ingress",
     }.items():
