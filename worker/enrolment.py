@@ -117,8 +117,7 @@ class Enrolment:
     async def start(self) -> None:
         """Start the membership."""
         stack = self._stack
-        await self._addresses.look()
-        self.description.refresh()
+        await self.describe_addresses()
         self._network.encryption.keys_changed = self._runtime.volumes.changed = self.description.refresh_soon
         shared = self._images.shared
         host = self._network.listen_address
@@ -146,6 +145,11 @@ class Enrolment:
         """End the membership. Assigned tasks and networks stay as they are."""
         self._network.encryption.keys_changed = self._runtime.volumes.changed = lambda: None
         await self._stack.aclose()
+
+    async def describe_addresses(self) -> None:
+        """Describe the node with its present addresses and routes."""
+        await self._addresses.look()
+        self.description.refresh()
 
     def report(self, task_id: str, status: TaskStatus) -> None:
         """Report a task's status to the managers."""

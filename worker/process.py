@@ -26,6 +26,7 @@ from flota.overlay.network import NO_ENDPOINT, VXLAN_PORT
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.rpc.servers import local_server
+from flota.v1.checks_pb2 import CheckNodeRequest, CheckNodeResponse
 from flota.v1.containers_pb2_grpc import add_ContainersServicer_to_server
 from flota.v1.dispatcher_pb2 import AttachNetworkRequest, SessionMessage
 from flota.v1.local_pb2 import (
@@ -116,6 +117,10 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
         if request.with_address_ranges:
             status.address_ranges.extend(await asyncio.to_thread(read_ranges))
         return status
+
+    async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
+        """Raises FlotaError."""
+        return await self._worker.check_node()
 
     async def GetDiskUsage(self, request: GetDiskUsageRequest, context: Any) -> GetDiskUsageResponse:
         """Raises OSError."""
@@ -328,8 +333,10 @@ class Worker:
                 "flota.v1.NodeBackups": backups,
                 "flota.v1.Tasks": task_calls,
                 "flota.v1.NetworkChecks": NetworkChecks(
+                    self._network,
                     self._network.view,
                     lambda place: self._enrolment is not None and self._enrolment.autonomy.avoids(place),
+                    self._describe_addresses,
                 ),
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
                 "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership),
@@ -377,6 +384,16 @@ class Worker:
         if self._enrolment is None:
             raise FailedPrecondition("this node is in no swarm, and on none of its networks")
         return await self._enrolment.session.attach_network(request)
+
+    async def _describe_addresses(self) -> None:
+        if self._enrolment is not None:
+            await self._enrolment.describe_addresses()
+
+    async def check_node(self) -> CheckNodeResponse:
+        """Have the leader check this node's networks. Raises FlotaError."""
+        if self._enrolment is None:
+            raise FailedPrecondition("this node is in no swarm")
+        return await self._enrolment.session.check_node()
 
     def _membership(self) -> tuple[Identity, str]:
         if self._enrolment is None:

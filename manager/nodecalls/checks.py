@@ -1,23 +1,43 @@
-"""The NetworkChecks service on the leader: all nodes check their connections to each other at the same time."""
+"""The NetworkChecks service on the leader: nodes check their connections to each other at the same time."""
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
+from flota.base.background import TaskGroup
 from flota.manager.nodecalls.calls import NodeCalls
+from flota.manager.nodecalls.trials import failed_trials, published_ports, trial_networks, trials_of
 from flota.manager.store import Store
-from flota.rpc.errors import FlotaError
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FlotaError, NotFound, Unsupported
+from flota.specs.subnets import collisions
 from flota.v1 import checks_pb2_grpc
-from flota.v1.checks_pb2 import CheckedNode, CheckNetworksRequest, NetworkReport
+from flota.v1.address_ranges import MOST_RANGES, parsed, ranges_of
+from flota.v1.checks_pb2 import (
+    CheckedNode,
+    CheckNetworksRequest,
+    CheckNodeRequest,
+    CheckNodeResponse,
+    HeldTrial,
+    HoldTrialRequest,
+    HoldTrialResponse,
+    NetworkReport,
+)
+from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState
 
-_METHOD = "/flota.v1.NetworkChecks/CheckNetworks"
-# Nodes that look at the same time, and the seconds one may take.
+_CHECK = "/flota.v1.NetworkChecks/CheckNetworks"
+_HOLD = "/flota.v1.NetworkChecks/HoldTrial"
+# Nodes that look at the same time, and share trial networks.
 _AT_ONCE = 50
+# Other nodes that take part in the check of one node.
+_NEIGHBOURS = 4
+# Seconds for a node to check, and to get onto the trial networks.
 _LIMIT = 60.0
+_HOLD_LIMIT = 20.0
 
 
 class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
@@ -26,36 +46,100 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
     def __init__(self, store: Store, nodes: NodeCalls) -> None:
         self._store = store
         self._nodes = nodes
+        # All checks use the same trial networks.
+        self._trying = asyncio.Lock()
 
     async def CheckNetworks(self, request: CheckNetworksRequest, context: Any) -> AsyncIterator[NetworkReport]:
         """One report per node that is not DOWN. What keeps a node from answering is in its report."""
-        await self._store.catch_up()
-        up = [node for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN]
-        slots = asyncio.Semaphore(_AT_ONCE)
-        asking = [asyncio.create_task(self._ask(node, up, slots), name="network check") for node in up]
-        try:
-            for answer in asyncio.as_completed(asking):
-                yield await answer
-        finally:
-            for one in asking:
-                one.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+        up = await self._up()
+        groups = -(-len(up) // _AT_ONCE)
+        for first in range(groups):
+            for report in await self._check(up[first::groups], up):
+                yield report
 
-    async def _ask(self, node: Node, up: list[Node], slots: asyncio.Semaphore) -> NetworkReport:
-        others = [
-            CheckedNode(id=one.id, address=one.description.data_path_address or one.status.address)
-            for one in up
-            if one.id != node.id
-        ]
-        request = CheckNetworksRequest(nodes=others).SerializeToString()
+    async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
+        """The calling node with a few others. Raises NotFound."""
+        node_id, up = current_caller().node_id, await self._up()
+        node = self._store.nodes.get(node_id)
+        if node is None:
+            raise NotFound(f"node {node_id} is not of this cluster (any longer)")
+        others = sorted((one for one in up if one.id != node_id), key=lambda one: one.role, reverse=True)
+        group, networks = [node, *others[:_NEIGHBOURS]], list(self._store.networks)
+        answer = CheckNodeResponse(has_encrypted_networks=any(is_encrypted(one.spec) for one in networks))
+        answer.hostnames.update({one.id: one.description.hostname for one in group})
+        reports = await self._check(group, group)
+        ranges = [*ranges_of(node), *parsed(reports[0].address_ranges)]
+        for one in collisions(ranges, self._store.cluster, networks, self._store.nodes):
+            answer.collisions.add(cause=one.cause("this node"), remedy=one.remedy, is_movable=one.is_movable)
+        for report in reports:
+            is_own = report.node_id == node_id
+            answer.reports.add(
+                node_id=report.node_id,
+                error=report.error,
+                untried=report.untried,
+                ways=[one for one in report.ways if is_own or one.node_id == node_id],
+                trials=[one for one in report.trials if is_own or one.node_id == node_id],
+                ports=[one for one in report.ports if one.node_id == node_id],
+            )
+        return answer
+
+    def HoldTrial(self, request: HoldTrialRequest, context: Any) -> AsyncIterator[HoldTrialResponse]:
+        """Raises Unsupported."""
+        raise Unsupported("only workers hold trial networks")
+
+    async def _up(self) -> list[Node]:
+        await self._store.catch_up()
+        return [node for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN]
+
+    async def _check(self, group: Sequence[Node], targets: Sequence[Node]) -> list[NetworkReport]:
+        """Each node of `group` tries the others of it, the ports of the next one, and the ways to all `targets`."""
+        trial = trial_networks(group)
+        held: dict[str, Sequence[HeldTrial]] = {}
+        untried: dict[str, str] = {}
+
+        async def hold(node: Node, stack: AsyncExitStack) -> None:
+            try:
+                held[node.id] = await self._hold(node, trial, stack)
+            except (FlotaError, TimeoutError) as error:
+                untried[node.id] = str(error) or f"it was not ready after {_HOLD_LIMIT:.0f} s"
+
+        async def ask(node: Node, neighbour: Node) -> NetworkReport:
+            request = CheckNetworksRequest(
+                nodes=[_checked(one) for one in targets if one.id != node.id],
+                trials=trials_of(node.id, trial, held),
+                ports=published_ports(self._store, neighbour.id) if neighbour is not node else (),
+            )
+            report = await self._ask(node, request)
+            report.untried = untried.get(node.id, "")
+            report.trials.extend(failed_trials(held.get(node.id, ())))
+            return report
+
+        async with self._trying, AsyncExitStack() as stack:
+            async with TaskGroup() as tasks:
+                for node in group if len(group) > 1 else ():
+                    tasks.create_task(hold(node, stack), name="trial networks")
+            async with TaskGroup() as tasks:
+                pairs = zip(group, (*group[1:], group[0]), strict=True)
+                asking = [tasks.create_task(ask(*pair), name="network check") for pair in pairs]
+        return [one.result() for one in asking]
+
+    async def _hold(self, node: Node, request: HoldTrialRequest, stack: AsyncExitStack) -> Sequence[HeldTrial]:
+        """Have a node on the trial networks until `stack` closes. Raises FlotaError, TimeoutError."""
+        call = self._nodes.call(node.id, _HOLD, _only(request.SerializeToString()))
+        stack.push_async_callback(call.aclose)
+        async with asyncio.timeout(_HOLD_LIMIT):
+            return HoldTrialResponse.FromString(await anext(call, b"")).networks
+
+    async def _ask(self, node: Node, request: CheckNetworksRequest) -> NetworkReport:
         try:
             async with (
-                slots,
                 asyncio.timeout(_LIMIT),
-                aclosing(self._nodes.call(node.id, _METHOD, _only(request))) as it,
+                aclosing(self._nodes.call(node.id, _CHECK, _only(request.SerializeToString()))) as it,
             ):
                 async for answer in it:
                     report = NetworkReport.FromString(answer)
+                    report.node_id = node.id
+                    del report.address_ranges[MOST_RANGES:]
                     report.clock_ahead_seconds = report.now.ToNanoseconds() / 1e9 - time.time()
                     return report
         except TimeoutError:
@@ -63,6 +147,10 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         except FlotaError as error:
             return NetworkReport(node_id=node.id, error=str(error))
         return NetworkReport(node_id=node.id, error="it gave no answer")
+
+
+def _checked(node: Node) -> CheckedNode:
+    return CheckedNode(id=node.id, address=node.description.data_path_address or node.status.address)
 
 
 async def _only(request: bytes) -> AsyncIterator[bytes]:

@@ -20,6 +20,7 @@ from flota.manager.operations.rules import check_network
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from flota.specs.subnets import subnets_of
 from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network
 from flota.v1.specs_pb2 import NetworkSpec
@@ -114,15 +115,12 @@ def _check_parent(spec: NetworkSpec, networks: Iterable[Network]) -> None:
 
 
 def _check_no_overlap(spec: NetworkSpec, networks: Iterable[Network]) -> None:
-    """No subnet of `spec` overlaps one that a network has or asks for."""
+    """No subnet of `spec` overlaps one that a network has, asks for, or still has tasks in."""
     asked = [ipaddress.ip_network(config.subnet) for config in spec.ipam if config.subnet]
     if not asked:
         return
     for network in networks:
-        for config in network.ipam or network.spec.ipam:
-            if not config.subnet:
-                continue
-            used = ipaddress.ip_network(config.subnet, strict=False)
+        for used in (*subnets_of(network), *map(ipaddress.ip_network, network.retired.subnets)):
             for subnet in asked:
                 if subnet.overlaps(used):
                     raise InvalidArgument.of(

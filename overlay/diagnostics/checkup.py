@@ -1,7 +1,7 @@
-"""Network diagnostics of this node: paths to other nodes, tunnels, remote tasks, DNS names. Changes nothing.
+"""Network diagnostics of this node: paths to other nodes, tunnels, remote tasks, DNS names, published ports.
 
 The leader requests it for `network doctor`, which evaluates it (cli/doctor/network.py). Blocking calls run on threads;
-probes within a task's namespace run in a separate process, so that no thread of the worker changes its namespace.
+probes within a task's namespace run in a separate process.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,16 +18,24 @@ from typing import Any
 
 from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.diagnostics import probes
+from flota.overlay.diagnostics.trial import Overlay, on_trial_networks, try_path
+from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.liveness.readiness import Place
 from flota.overlay.model import Model
 from flota.overlay.wireguard.keys import PORTS
+from flota.rpc.errors import Unsupported
 from flota.v1.checks_pb2 import (
     CheckedName,
     CheckedNode,
     CheckedPath,
+    CheckedPort,
     CheckedTunnel,
     CheckedWay,
     CheckNetworksRequest,
+    CheckNodeRequest,
+    CheckNodeResponse,
+    HoldTrialRequest,
+    HoldTrialResponse,
     NetworkReport,
 )
 from flota.v1.checks_pb2_grpc import NetworkChecksServicer
@@ -37,6 +45,8 @@ from flota.v1.objects_pb2 import Task
 _MOST_NAMES = 20
 _THREADS = 32
 _LIMIT = 20.0
+# Seconds after which a node leaves the trial networks, whatever has become of the leader.
+_TRIAL_LIMIT = 90.0
 
 
 @dataclass(frozen=True)
@@ -53,13 +63,35 @@ class View:
 class NetworkChecks(NetworkChecksServicer):
     """The service of that name, for this node. `avoided`: whether this node avoids a task that does not answer."""
 
-    def __init__(self, view: Callable[[], View], avoided: Callable[[Place], bool]) -> None:
+    def __init__(
+        self,
+        overlay: Overlay,
+        view: Callable[[], View],
+        avoided: Callable[[Place], bool],
+        describe: Callable[[], Awaitable[None]],
+    ) -> None:
+        """`describe` tells managers of the node's present addresses and routes: a remedy may need them."""
+        self._describe = describe
+        self._overlay = overlay
+        self._on_trial = asyncio.Lock()
         self._view = view
         self._avoided = avoided
 
     async def CheckNetworks(self, request: CheckNetworksRequest, context: Any) -> AsyncIterator[NetworkReport]:
         """This node's report."""
-        yield await Checkup(self._view(), self._avoided).report(request.nodes)
+        await self._describe()
+        yield await Checkup(self._view(), self._avoided).report(request)
+
+    async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
+        """Raises Unsupported."""
+        raise Unsupported("only the leader checks a node")
+
+    async def HoldTrial(self, request: HoldTrialRequest, context: Any) -> AsyncIterator[HoldTrialResponse]:
+        """Be on the trial networks until the leader ends the call."""
+        view = self._view()
+        async with self._on_trial, on_trial_networks(self._overlay, request, view.node_id, view.run_directory) as held:
+            yield HoldTrialResponse(networks=held)
+            await asyncio.sleep(_TRIAL_LIMIT)
 
 
 class Checkup:
@@ -69,19 +101,26 @@ class Checkup:
         self._view = view
         self._avoided = avoided
 
-    async def report(self, nodes: Iterable[CheckedNode]) -> NetworkReport:
-        """Run all checks against these other nodes."""
+    async def report(self, request: CheckNetworksRequest) -> NetworkReport:
+        """Run all checks against the other nodes."""
+        nodes: Iterable[CheckedNode] = request.nodes
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(_THREADS, thread_name_prefix="checkup") as pool:
             on_thread = functools.partial(loop.run_in_executor, pool)
             ways = [on_thread(look, node, (self._view.port, *PORTS)) for node in nodes]
             inside = [on_thread(self._check_task, task, paths) for task, paths in self._checked_tasks()]
-            tunnels = on_thread(read_tunnels, self._view.run_directory)
+            trials = [on_thread(try_path, trial, self._view.run_directory) for trial in request.trials]
+            addresses = {node.id: node.address for node in nodes}
+            ports = [on_thread(try_port, port, addresses[port.node_id]) for port in request.ports]
             report = NetworkReport(node_id=self._view.node_id, ways=await asyncio.gather(*ways))
             for name, paths in await asyncio.gather(*inside):
                 report.names.append(name)
                 report.paths.extend(paths)
-            report.tunnels.extend(tunnels_of(await tunnels, time.time()))
+            report.trials.extend(await asyncio.gather(*trials))
+            report.ports.extend(await asyncio.gather(*ports))
+            # After the trials, whose tunnels have had their handshakes by now.
+            report.tunnels.extend(tunnels_of(await on_thread(read_tunnels, self._view.run_directory), time.time()))
+            report.address_ranges.extend(await on_thread(read_ranges))
         report.now.GetCurrentTime()
         return report
 
@@ -92,7 +131,8 @@ class Checkup:
         chosen: list[tuple[Task, list[CheckedPath]]] = []
         for task in self._view.tasks:
             new = {one.network_id for one in task.networks} - networks
-            if task.networks and (new or task.service_id not in seen) and len(chosen) < _MOST_NAMES:
+            is_trial = task.id in new
+            if task.networks and not is_trial and (new or task.service_id not in seen) and len(chosen) < _MOST_NAMES:
                 seen.add(task.service_id)
                 networks |= new
                 chosen.append((task, [path for network_id in sorted(new) for path in self._elsewhere(network_id)]))
@@ -157,6 +197,13 @@ def look(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
     except OSError as error:
         way.error = str(error)
     return way
+
+
+def try_port(asked: CheckedPort, address: str) -> CheckedPort:
+    """Try a published port at another node's address. Blocking."""
+    answers = {True: CheckedPort.ANSWER_ACCEPTED, False: CheckedPort.ANSWER_REFUSED, None: CheckedPort.ANSWER_NONE}
+    answer = answers[probes.accepts(address, asked.port)]
+    return CheckedPort(node_id=asked.node_id, port=asked.port, service=asked.service, answer=answer)
 
 
 def read_tunnels(run_directory: Path) -> str:

@@ -8,6 +8,7 @@ import select
 import socket
 import struct
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 
 from flota.overlay.addresses import version_of
@@ -16,6 +17,8 @@ _PROBE = 3  # IP_PMTUDISC_PROBE: do not fragment, and ignore the cached path MTU
 # Seconds to wait for a reply, and the number of attempts.
 _PATIENCE = 0.4
 _TRIES = 3
+_SYN_PATIENCE = 1.0
+_SYN = 0x02
 
 
 @dataclass(frozen=True)
@@ -94,6 +97,43 @@ def rejected(address: str, port: int) -> bool:
         except OSError as error:
             return error.errno in (errno.EHOSTUNREACH, errno.EACCES, errno.ENETUNREACH, errno.EPERM)
     return False
+
+
+def accepts(address: str, port: int) -> bool | None:
+    """Whether a TCP port accepts a SYN, or refuses it; None if nothing answers.
+
+    This kernel resets what is accepted, so the program behind the port sees no connection.
+    """
+    family = _family(address).family
+    with (
+        socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_TCP) as way,
+        suppress(OSError),
+    ):
+        way.connect((address, 0))
+        source = way.getsockname()[0]
+        for _ in range(_TRIES):
+            # Holds the source port; another one each time, which may lead to another task.
+            with socket.socket(family, socket.SOCK_STREAM) as holder:
+                holder.bind((source, 0))
+                answer = _syn(way, source, holder.getsockname()[1], address, port)
+            if answer is not None:
+                return answer
+    return None
+
+
+def _syn(way: socket.socket, source: str, source_port: int, address: str, port: int) -> bool | None:
+    segment = struct.pack("!HH4sIBBHHH", source_port, port, os.urandom(4), 0, 5 << 4, _SYN, 1024, 0, 0)
+    # The pseudo-headers of both IP versions have the same sum (RFC 9293, 3.1).
+    ends = socket.inet_pton(way.family, source) + socket.inet_pton(way.family, address)
+    summed = checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, len(segment)) + segment)
+    way.send(segment[:16] + struct.pack("!H", summed) + segment[18:])
+    end = time.monotonic() + _SYN_PATIENCE
+    while (left := end - time.monotonic()) > 0 and select.select([way], [], [], left)[0]:
+        answer = way.recv(128)
+        start = (answer[0] & 15) * 4 if _family(address).with_header else 0
+        if answer[start : start + 4] == struct.pack("!HH", port, source_port):
+            return bool(answer[start + 13] & _SYN)
+    return None
 
 
 def _echo(address: str, size: int) -> float | None:

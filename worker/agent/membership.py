@@ -33,6 +33,7 @@ from flota.rpc.errors import (
     Unavailable,
     Unsupported,
 )
+from flota.v1.checks_pb2 import CheckNodeResponse
 from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest, SessionMessage
 from flota.v1.images_pb2 import (
     ClaimLayerRequest,
@@ -242,6 +243,10 @@ class Membership:
     async def attach_network(self, request: AttachNetworkRequest) -> str:
         """A place on a network for a container of this node: its task's id. Raises FlotaError."""
         return await self._now().attach_network(request)
+
+    async def check_node(self) -> CheckNodeResponse:
+        """The leader's check of this node's networks. Raises FlotaError."""
+        return await self._now().check_node()
 
     def _now(self) -> Session:
         if self._session is None or not self._connected:

@@ -16,6 +16,8 @@ import structlog
 from flota.base.background import TaskGroup
 from flota.rpc.calls import messages, reply
 from flota.rpc.errors import DeadlineExceeded, FlotaError
+from flota.v1.checks_pb2 import CheckNodeRequest, CheckNodeResponse
+from flota.v1.checks_pb2_grpc import NetworkChecksStub
 from flota.v1.dispatcher_pb2 import (
     AnnounceRestartRequest,
     AssignmentsRequest,
@@ -49,6 +51,7 @@ _log = structlog.get_logger("agent")
 
 # Timeouts in seconds: for a manager's first message, for a report's commit, and for the goodbye.
 _FIRST_WORD_LIMIT = 5.0
+_CHECK_LIMIT = 120.0
 _REPORT_LIMIT = 10.0
 _GOODBYE_LIMIT = 2.0
 _GAP_PAUSE = 0.1
@@ -88,6 +91,7 @@ class Session:
         """`patience`: seconds for the answer to a heartbeat; no less than the heartbeats' period."""
         self.id = ""
         self._stub = DispatcherStub(channel)
+        self._channel = channel
         self._listener = listener
         self._reporter = reporter
         self._description = description
@@ -167,6 +171,10 @@ class Session:
         """A place on a network for a container of this node: its task's id. Raises FlotaError."""
         request.session_id = self.id
         return (await reply(self._stub.AttachNetwork(request, timeout=_REPORT_LIMIT))).task_id
+
+    async def check_node(self) -> CheckNodeResponse:
+        """The leader's check of this node's networks. Raises FlotaError."""
+        return await reply(NetworkChecksStub(self._channel).CheckNode(CheckNodeRequest(), timeout=_CHECK_LIMIT))
 
     async def _listen(self, words: AsyncIterator[SessionMessage]) -> None:
         async for message in words:

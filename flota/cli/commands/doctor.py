@@ -27,8 +27,8 @@ async def doctor(session: Session, form: str | None) -> None:
     """Check this machine and its node for problems, and say how to fix them.
 
     Checks programs, kernel, control groups, disk, memory, clock, ports and firewalls. If the daemon runs: also the
-    node, its certificate, its connection to the managers, and on a manager the swarm's nodes and their clocks. Changes
-    nothing. The exit status is 1 when something does not work.
+    node, its certificate, its connection to the managers, and by trying, its networks and published ports; on a manager
+    those of all nodes. Changes no service or network. The exit status is 1 when something does not work.
     """
     from flota.cli.doctor.report import report
 
@@ -40,7 +40,7 @@ async def _findings(session: Session) -> list[Finding]:
 
     import grpc
 
-    from flota.cli.doctor import machine, swarm
+    from flota.cli.doctor import machine, network_checks, swarm
     from flota.cli.doctor.finding import failure, warning
     from flota.client.session import failure_of
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
@@ -48,7 +48,7 @@ async def _findings(session: Session) -> list[Finding]:
 
     if session.elsewhere:
         unchecked = warning("machine", "only the swarm is checked from here", "run flota doctor on each node, too")
-        return [unchecked, *await swarm.cluster(session)]
+        return [unchecked, *await swarm.cluster(session), *await network_checks.summary(session, is_manager=True)]
     here = machine.Machine()
     own: list[Finding] = []
     try:
@@ -66,7 +66,9 @@ async def _findings(session: Session) -> list[Finding]:
         try:
             own += await swarm.cluster(session)
         except grpc.aio.AioRpcError as error:
-            own.append(failure("swarm", str(failure_of(error, session.host)), "are most managers up?"))
+            own.append(failure("swarm", str(failure_of(error, session.host)), swarm.NO_LEADER))
+    if info.state == InfoResponse.STATE_ACTIVE and not any(one.area == "swarm" and one.advice for one in own):
+        own += await network_checks.summary(session, is_manager=info.role == NodeRole.NODE_ROLE_MANAGER)
     return [*await asyncio.to_thread(_machine, here), *own]
 
 

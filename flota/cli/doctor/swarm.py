@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from flota.cli.doctor.backups import backup_findings
 from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.cli.doctor.managers import stuck_managers
 from flota.cli.doctor.moves import move_findings
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
 _REACH_SECONDS = 3.0
 _SKEW_SECONDS = 2.0
+NO_LEADER = "start the managers that are down; if most are lost for good: flota swarm init --force-new-cluster"
 OPEN_METRICS = "flota daemon --metrics-host ADDRESS"
 # Certificates are renewed between 50 % and 80 % of their lifetime: beyond that, renewal has failed.
 _LATE = 0.9
@@ -116,6 +118,7 @@ async def cluster(session: Session) -> list[Finding]:
     names = {each.id: each.description.hostname or each.id for each in nodes}
     return [
         *nodes_found(nodes),
+        *await stuck_managers(session, nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
         *(await route_findings(session, nodes) if any(map(asks_for_routes, services)) else ()),
         *silent_ports(nodes, tasks),
@@ -150,16 +153,27 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
     from flota.v1.types_pb2 import NodeRole, NodeState
 
     reachable = ManagerStatus.REACHABILITY_REACHABLE
-    down = [each.description.hostname or each.id for each in nodes if each.status.state != NodeState.NODE_STATE_READY]
-    if down:
-        yield warning("nodes", f"not ready: {', '.join(sorted(down))}", "flota node inspect NODE says since when")
-    else:
+    away = [each for each in nodes if each.status.state != NodeState.NODE_STATE_READY]
+    if silent := sorted(each.description.hostname or each.id for each in away if _is_lost(each)):
+        yield failure(
+            "nodes",
+            f"no longer heard by the managers: {', '.join(silent)}",
+            "run flota doctor there; if the managers have new addresses: flota swarm join NEW_ADDRESS there; "
+            "if it is gone: flota node rm",
+        )
+    if down := sorted(each.description.hostname or each.id for each in away if not _is_lost(each)):
+        yield warning("nodes", f"not ready: {', '.join(down)}", "flota node inspect NODE says since when")
+    if not away:
         yield ok("nodes", f"{len(nodes)} ready")
     managers = [each for each in nodes if each.role == NodeRole.NODE_ROLE_MANAGER]
     for each in managers:
         if trouble := each.manager_status.trouble:
             name = each.description.hostname or each.id
             yield failure("managers", f"{name} takes no part, its disk refuses: {trouble}", "free or replace that disk")
+        elif each.manager_status.reachability != reachable and each not in away:
+            name = each.description.hostname or each.id
+            advice = "run flota doctor there; is 2377/tcp open between the managers?"
+            yield failure("managers", f"{name} stores nothing: the leader does not reach it", advice)
     reached = sum(1 for each in managers if each.manager_status.reachability == reachable)
     spare = reached - (len(managers) // 2 + 1)
     told = f"{reached} of {len(managers)} managers reachable"
@@ -173,6 +187,14 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
         )
     else:
         yield ok("managers", f"{told}; {spare} may fail")
+
+
+def _is_lost(node: Node) -> bool:
+    """Whether it fell silent: it has neither left, nor is it drained for maintenance."""
+    from flota.v1.types_pb2 import NodeAvailability, NodeState
+
+    is_silent = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
+    return is_silent and node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
 def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[Finding]:

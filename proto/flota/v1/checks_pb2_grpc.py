@@ -39,6 +39,16 @@ class NetworkChecksStub:
                 request_serializer=flota_dot_v1_dot_checks__pb2.CheckNetworksRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_checks__pb2.NetworkReport.FromString,
                 _registered_method=True)
+        self.CheckNode = channel.unary_unary(
+                '/flota.v1.NetworkChecks/CheckNode',
+                request_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeResponse.FromString,
+                _registered_method=True)
+        self.HoldTrial = channel.unary_stream(
+                '/flota.v1.NetworkChecks/HoldTrial',
+                request_serializer=flota_dot_v1_dot_checks__pb2.HoldTrialRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_checks__pb2.HoldTrialResponse.FromString,
+                _registered_method=True)
 
 
 class NetworkChecksServicer:
@@ -51,6 +61,20 @@ class NetworkChecksServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckNode(self, request, context):
+        """For a node's own `doctor`: the leader checks the calling node together with a few others.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def HoldTrial(self, request, context):
+        """Nodes only: answers once when the node is on the trial networks, and leaves them when the call ends.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NetworkChecksServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -58,6 +82,16 @@ def add_NetworkChecksServicer_to_server(servicer, server):
                     servicer.CheckNetworks,
                     request_deserializer=flota_dot_v1_dot_checks__pb2.CheckNetworksRequest.FromString,
                     response_serializer=flota_dot_v1_dot_checks__pb2.NetworkReport.SerializeToString,
+            ),
+            'CheckNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckNode,
+                    request_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeResponse.SerializeToString,
+            ),
+            'HoldTrial': grpc.unary_stream_rpc_method_handler(
+                    servicer.HoldTrial,
+                    request_deserializer=flota_dot_v1_dot_checks__pb2.HoldTrialRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_checks__pb2.HoldTrialResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -87,6 +121,60 @@ class NetworkChecks:
             '/flota.v1.NetworkChecks/CheckNetworks',
             flota_dot_v1_dot_checks__pb2.CheckNetworksRequest.SerializeToString,
             flota_dot_v1_dot_checks__pb2.NetworkReport.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NetworkChecks/CheckNode',
+            flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
+            flota_dot_v1_dot_checks__pb2.CheckNodeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def HoldTrial(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.NetworkChecks/HoldTrial',
+            flota_dot_v1_dot_checks__pb2.HoldTrialRequest.SerializeToString,
+            flota_dot_v1_dot_checks__pb2.HoldTrialResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from flota.v1 import checks_pb2 as flota_dot_v1_dot_checks__pb2
 from flota.v1 import dispatcher_pb2 as flota_dot_v1_dot_dispatcher__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 
@@ -333,6 +334,11 @@ class AgentStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.AgentStatusRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.AgentStatusResponse.FromString,
                 _registered_method=True)
+        self.CheckNode = channel.unary_unary(
+                '/flota.v1.Agent/CheckNode',
+                request_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeResponse.FromString,
+                _registered_method=True)
         self.RemoveAllTasks = channel.unary_unary(
                 '/flota.v1.Agent/RemoveAllTasks',
                 request_serializer=flota_dot_v1_dot_local__pb2.RemoveAllTasksRequest.SerializeToString,
@@ -479,6 +485,13 @@ class AgentServicer:
 
     def Status(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckNode(self, request, context):
+        """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -664,6 +677,11 @@ def add_AgentServicer_to_server(servicer, server):
                     servicer.Status,
                     request_deserializer=flota_dot_v1_dot_local__pb2.AgentStatusRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.AgentStatusResponse.SerializeToString,
+            ),
+            'CheckNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckNode,
+                    request_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeResponse.SerializeToString,
             ),
             'RemoveAllTasks': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveAllTasks,
@@ -851,6 +869,33 @@ class Agent:
             '/flota.v1.Agent/Status',
             flota_dot_v1_dot_local__pb2.AgentStatusRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.AgentStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Agent/CheckNode',
+            flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
+            flota_dot_v1_dot_checks__pb2.CheckNodeResponse.FromString,
             options,
             channel_credentials,
             insecure,

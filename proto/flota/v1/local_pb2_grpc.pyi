@@ -6,6 +6,7 @@ ceasing to be a node, and what is on this machine. Agent is answered by the work
 """
 
 from collections import abc as _abc
+from flota.v1 import checks_pb2 as _checks_pb2
 from flota.v1 import dispatcher_pb2 as _dispatcher_pb2
 from flota.v1 import local_pb2 as _local_pb2
 from grpc import aio as _aio
@@ -108,6 +109,8 @@ class AgentStub:
     a certificate to rotate means a new certificate, a changed list of managers is kept for the next start.
     """
     Status: _grpc.UnaryUnaryMultiCallable[_local_pb2.AgentStatusRequest, _local_pb2.AgentStatusResponse]
+    CheckNode: _grpc.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]
+    """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
     RemoveAllTasks: _grpc.UnaryUnaryMultiCallable[_local_pb2.RemoveAllTasksRequest, _local_pb2.RemoveAllTasksResponse]
     """For a node that leaves: ends the session, stops all tasks and removes whatever they left. Returns when it is done;
     the worker takes no tasks from then on.
@@ -160,6 +163,8 @@ class AgentAsyncStub(AgentStub):
     a certificate to rotate means a new certificate, a changed list of managers is kept for the next start.
     """
     Status: _aio.UnaryUnaryMultiCallable[_local_pb2.AgentStatusRequest, _local_pb2.AgentStatusResponse]  # type: ignore[assignment]
+    CheckNode: _aio.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]  # type: ignore[assignment]
+    """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
     RemoveAllTasks: _aio.UnaryUnaryMultiCallable[_local_pb2.RemoveAllTasksRequest, _local_pb2.RemoveAllTasksResponse]  # type: ignore[assignment]
     """For a node that leaves: ends the session, stops all tasks and removes whatever they left. Returns when it is done;
     the worker takes no tasks from then on.
@@ -221,6 +226,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.AgentStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.AgentStatusResponse, _abc.Awaitable[_local_pb2.AgentStatusResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def CheckNode(
+        self,
+        request: _checks_pb2.CheckNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_checks_pb2.CheckNodeResponse, _abc.Awaitable[_checks_pb2.CheckNodeResponse]]:
+        """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
 
     @_abc_1.abstractmethod
     def RemoveAllTasks(

@@ -36,6 +36,8 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
     token = m1.flota("swarm", "join-token", "-q", "worker").strip()
     joined = w1.exec(["flota", "swarm", "join", "--advertise-addr", w1.address, "--token", token, m1.address])
     assert "subnet 10.0.0.0/24 of network ingress collides with 10.0.0.0/23" in joined.stderr
+    told = [row["advice"] for row in failures(w1, "doctor") if row["what"].startswith("subnets: ")]
+    assert told == ["on a manager: flota swarm update --renumber"] * 2
     with Swarm(lab) as swarm:
         [old] = swarm.tasks("web")
         former_vip = json.loads(m1.flota("service", "inspect", "web"))[0]["Endpoint"]["VirtualIPs"][0]["Addr"]
@@ -67,3 +69,21 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
 
         wait_until(lambda: "10.0.0." not in routes() and "10.0.1." not in routes(), "the former subnets are gone")
         assert all(fetches(w1, "10.0.0.49:8080") for _ in range(2))
+
+    report = json.loads(m1.flota("network", "doctor", "--format", "json"))
+    assert {row["verdict"] for row in report} == {"ok"}
+    assert {"subnets", "plain networks", "encrypted networks", "published ports"} <= {row["area"] for row in report}
+    # Pings between the nodes pass, and so do small packets of networks.
+    rules = "add rule inet wall in udp dport 4789 meta length gt 1400 drop; add rule inet wall in tcp dport 8080 drop"
+    w1.exec(
+        [
+            "nft",
+            f"add table inet wall; add chain inet wall in {{ type filter hook prerouting priority -300; }}; {rules}",
+        ]
+    )
+    assert {row["what"] for row in failures(m1, "doctor") if row["area"] == "networks"} == {
+        "plain networks: from m1 to w1, packets of more than 1350 bytes are lost, and tasks send 1450",
+        "plain networks: from w1 to m1, packets of more than 1350 bytes are lost, and tasks send 1450",
+        "published ports: port 8080 of web on w1 does not answer m1",
+    }
+    wait_until(lambda: "trialplain" not in w1.exec(["ls", "/run/flota/netns"]).stdout.split(), "the trial is over")

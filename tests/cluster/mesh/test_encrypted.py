@@ -86,7 +86,10 @@ def test_tasks_reach_each_other(swarm: Swarm) -> None:
         (each["area"], each["what"].partition(",")[0]) for each in json.loads(done.stdout) if each["verdict"] != "ok"
     }
     assert done.returncode == 1
-    assert wrong == {("network secret", "from m1"), ("network secret", "from w1")}
+    assert wrong == {
+        *(("network secret", f"from {name}") for name in ("m1", "w1")),
+        *(("encrypted networks", f"nothing passes from {pair} and back") for pair in ("m1 to w1", "w1 to m1")),
+    }
 
 
 def test_published_ports_are_encrypted_between_nodes(swarm: Swarm) -> None:

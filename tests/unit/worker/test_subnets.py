@@ -7,7 +7,7 @@ import pytest
 from flota.rpc.errors import InvalidArgument
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
-from flota.worker.standalone.subnets import choose
+from flota.worker.standalone.subnets import PREDEFINED, choose, for_predefined
 
 
 def test_each_ip_version_gets_a_free_one() -> None:
@@ -31,3 +31,10 @@ def test_each_ip_version_gets_a_free_one() -> None:
 def test_refusals(ipam: list[IpamConfig], words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
         choose(NetworkSpec(ipam=ipam), ["172.17.0.0/16"])
+
+
+def test_chosen_subnets_avoid_the_routes_of_the_node() -> None:
+    assert choose(NetworkSpec(), ["172.17.0.0/16"], ["172.18.4.0/24"])[0].subnet == "172.19.0.0/16"
+    assert choose(NetworkSpec(), [], ["172.16.0.0/12", "192.168.0.0/16"])[0].subnet == "10.255.0.0/20"
+    assert for_predefined(PREDEFINED, [], ["10.0.0.0/8"]) == PREDEFINED
+    assert for_predefined(PREDEFINED, ["172.18.0.0/16"], ["172.17.0.5"]).subnet == "172.19.0.0/16"

@@ -1,0 +1,104 @@
+"""Has the nodes check their networks, for `network doctor` and `doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import grpc
+
+from flota.cli.doctor import network, subnets, trials
+from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.client.session import failure_of
+from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
+from flota.v1.control_pb2 import GetClusterRequest, ListNetworksRequest, ListNodesRequest, ListTasksRequest
+from flota.v1.network_options import is_encrypted
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+_AREA = "networks"
+# Wrong DNS answers may be out of date for a moment: check again, up to so many times.
+_TRIES = 3
+_PAUSE = 0.5
+
+
+async def of_all_nodes(session: Session) -> list[Finding]:
+    """Every finding, on a manager. Raises gRPC's error."""
+    for _ in range(_TRIES - 1):
+        found, in_flux = await _check_all(session)
+        if not in_flux:
+            return found
+        await asyncio.sleep(_PAUSE)
+    return (await _check_all(session))[0]
+
+
+async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
+    """What is wrong, or one line: of all nodes on a manager, else of this node with some others."""
+    try:
+        found = await (of_all_nodes(session) if is_manager else _of_this_node(session))
+    except grpc.aio.AioRpcError as error:
+        what = f"not tried: {failure_of(error, session.host)}"
+        if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
+            return [warning(_AREA, what, "run flota network doctor on a manager")]
+        return [failure(_AREA, what, "are most managers up? flota node ls")]
+    wrong = [Finding(_AREA, one.verdict, f"{one.area}: {one.what}", one.advice) for one in found if one.verdict != "ok"]
+    return wrong or [ok(_AREA, f"checks passed: {len(found)} (on a manager, flota network doctor lists them)")]
+
+
+async def _of_this_node(session: Session) -> list[Finding]:
+    answer = await session.agent.CheckNode(CheckNodeRequest())
+    names = network.Names(nodes=dict(answer.hostnames), networks={}, addresses={})
+    found = [subnets.collision(one.cause, f"on a manager: {one.remedy}", one.is_movable) for one in answer.collisions]
+    return [
+        *(found or [ok(subnets.AREA, "no network collides with this node's addresses or routes")]),
+        *network.unchecked_nodes((), answer.reports, names),
+        *_between_nodes(answer.reports, names, answer.has_encrypted_networks),
+    ]
+
+
+def _between_nodes(reports: Sequence[NetworkReport], names: network.Names, encrypts: bool) -> list[Finding]:
+    looked = [report for report in reports if not report.error]
+    return [
+        *network.ways(trials.without_filtered_pings(looked), names),
+        *trials.trials(looked, names, encrypts),
+        *trials.ports(looked, names),
+    ]
+
+
+async def _check_all(session: Session) -> tuple[list[Finding], bool]:
+    """The findings, and whether DNS answers were wrong: these may just have been changing."""
+    reports = [report async for report in session.checks.CheckNetworks(CheckNetworksRequest())]
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    tasks = (await session.control.ListTasks(ListTasksRequest())).tasks
+    networks = await session.control.ListNetworks(ListNetworksRequest(with_use=True))
+    names = network.Names(
+        nodes={node.id: node.description.hostname for node in nodes},
+        networks={one.id: one.spec.annotations.name for one in networks.networks},
+        addresses={
+            node.description.data_path_address or node.status.address: node.description.hostname for node in nodes
+        },
+    )
+    reports.sort(key=lambda report: names.node(report.node_id))
+    looked = [report for report in reports if not report.error]
+    ranges = {report.node_id: report.address_ranges for report in looked}
+    for node in nodes:
+        node.description.address_ranges.extend(ranges.get(node.id, ()))
+    told_names = list(network.names_right(looked, tasks, names))
+    encrypts = any(is_encrypted(one.spec) for one in networks.networks)
+    found = [
+        *subnets.subnets(cluster, networks.networks, nodes, tasks),
+        *network.unchecked_nodes(nodes, reports, names),
+        *_between_nodes(looked, names, encrypts),
+        *network.encryption(nodes, encrypts, names),
+        *(network.tunnels(looked, names) if encrypts else ()),
+        *network.paths(looked, names),
+        *told_names,
+        *network.addresses(networks.use, names),
+        *network.clocks(looked, names),
+    ]
+    if len(nodes) == 1:
+        found.insert(0, ok("ways", "this is the only node"))
+    return found, any(one.verdict != "ok" for one in told_names)

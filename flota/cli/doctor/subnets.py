@@ -1,0 +1,54 @@
+"""Checks that no network collides with a node's addresses and routes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.cli.swarm_subnets import replacement, retired_addresses
+from flota.specs.subnets import collisions, overlap
+from flota.v1.address_ranges import parsed, ranges_of
+from flota.v1.objects_pb2 import Cluster, Network, Node, Task
+
+AREA = "subnets"
+_NODES_SHOWN = 3
+
+
+def subnets(
+    cluster: Cluster, networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]
+) -> list[Finding]:
+    """Collisions, and tasks that still have a colliding address from before a renumbering."""
+    ranges = {node.description.hostname or node.id: ranges_of(node) for node in nodes}
+    found = []
+    for one in collisions({each for some in ranges.values() for each in some}, cluster, networks, nodes):
+        holders = _listed(name for name, some in ranges.items() if overlap([one.subnet], some))
+        found.append(collision(one.cause(holders), one.remedy, one.is_movable))
+    found += _left_behind(networks, nodes, tasks)
+    return found or [ok(AREA, "no network collides with a node's addresses or routes")]
+
+
+def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
+    """A subnet that a user asked for may overlap on purpose."""
+    return (failure if is_movable else warning)(AREA, cause, remedy)
+
+
+def _left_behind(networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]) -> Iterator[Finding]:
+    ranges = {each for node in nodes for each in ranges_of(node)}
+    own = {address for node in nodes for address in (node.status.address, node.description.data_path_address)}
+    for network in networks:
+        kept: dict[str, list[str]] = {}
+        for task, address in retired_addresses(network, tasks):
+            if overlap(parsed([address]), ranges):
+                kept.setdefault(replacement(task), []).append(address)
+        for remedy, addresses in sorted(kept.items()):
+            what = f"on network {network.spec.annotations.name}, tasks still have {_listed(addresses)}"
+            if shared := own.intersection(addresses):
+                yield failure(AREA, f"{what}, and a node has {min(shared)}", remedy)
+            else:
+                yield warning(AREA, f"{what}: machines with such an address are out of reach", remedy)
+
+
+def _listed(names: Iterable[str]) -> str:
+    ordered = sorted(names)
+    more = f" and {len(ordered) - _NODES_SHOWN} more" if len(ordered) > _NODES_SHOWN else ""
+    return f"{', '.join(ordered[:_NODES_SHOWN])}{more}"

@@ -1,0 +1,74 @@
+"""What nodes are asked to try during a network check: trial networks, and each other's published ports. Pure."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from ipaddress import IPv4Network
+
+from flota.manager.allocator.networks import FIRST_VNI
+from flota.manager.dispatcher.peers import endpoint_of, is_ready, node_peer
+from flota.manager.store import ReadTables
+from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, HeldTrial, HoldTrialRequest
+from flota.v1.network_options import ENCRYPTED_OPTION
+from flota.v1.objects_pb2 import Network, Node
+from flota.v1.types_pb2 import PortConfig
+
+_PLAIN, _ENCRYPTED = "trialplain", "trialencrypted"
+# For documentation (RFC 5737); the networks are internal, so any would do.
+_SUBNET = IPv4Network("192.0.2.0/24")
+MOST_PORTS = 20
+
+
+def trial_networks(nodes: Sequence[Node]) -> HoldTrialRequest:
+    """One network of each kind between at most 250 nodes; the encrypted one between those that have WireGuard."""
+    request = HoldTrialRequest()
+    for number, network_id in enumerate((_PLAIN, _ENCRYPTED), 1):
+        network = Network(id=network_id, vni=FIRST_VNI - number)
+        network.spec.annotations.name, network.spec.driver.name, network.spec.internal = network_id, "overlay", True
+        if network_id == _ENCRYPTED:
+            network.spec.driver.options[ENCRYPTED_OPTION] = ""
+        network.ipam.add(subnet=str(_SUBNET))
+        request.networks.append(network)
+        for host, node in enumerate(nodes, 1):
+            if network_id == _PLAIN or node.description.tunnel_keys:
+                peer = node_peer(network_id, node.id, endpoint_of(node), lambda one: one == _ENCRYPTED)
+                peer.addresses.append(f"{_SUBNET[host]}/{_SUBNET.prefixlen}")
+                request.peers.append(peer)
+    return request
+
+
+def trials_of(
+    node_id: str, request: HoldTrialRequest, held: Mapping[str, Sequence[HeldTrial]]
+) -> Iterator[CheckedTrial]:
+    """The paths that a node is to try; `held` says by node id who is on which network, and with which MTU."""
+    mtus = {(node, one.network_id): one.mtu for node, some in held.items() for one in some if not one.error}
+    for peer in request.peers:
+        here, there = mtus.get((node_id, peer.network_id)), mtus.get((peer.node_id, peer.network_id))
+        if here and there and peer.node_id != node_id:
+            yield CheckedTrial(
+                network_id=peer.network_id,
+                encrypted=peer.network_id == _ENCRYPTED,
+                node_id=peer.node_id,
+                address=peer.addresses[0].partition("/")[0],
+                mtu=min(here, there),
+            )
+
+
+def failed_trials(held: Sequence[HeldTrial]) -> Iterator[CheckedTrial]:
+    """The trial networks that a node could not be on."""
+    for one in held:
+        if one.error:
+            yield CheckedTrial(network_id=one.network_id, encrypted=one.network_id == _ENCRYPTED, error=one.error)
+
+
+def published_ports(tables: ReadTables, node_id: str) -> list[CheckedPort]:
+    """Some TCP ports that every address of this node should answer: one of each service first."""
+    found = []
+    for service in tables.services:
+        ports = [
+            port.published_port
+            for port in service.endpoint.ports
+            if (port.publish_mode, port.protocol) == (PortConfig.PUBLISH_MODE_INGRESS, PortConfig.PROTOCOL_TCP)
+            and not (port.host_address or port.interface)
+        ]
+        if ports and any(map(is_ready, tables.tasks.by("service", service.id))):
+            found += [(rank, port, service.spec.annotations.name) for rank, port in enumerate(ports)]
+    return [CheckedPort(node_id=node_id, port=port, service=name) for _, port, name in sorted(found)[:MOST_PORTS]]

@@ -1,0 +1,108 @@
+"""Trial networks: for the length of a check, this node is on one network of each kind with the other nodes.
+
+They take the way of real networks through the overlay, with a namespace in the place of a task. They are internal, so
+their subnet cannot collide, and they are in no store.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import Protocol
+
+from flota.base.background import to_the_end
+from flota.overlay.addresses import task_namespace
+from flota.overlay.diagnostics import probes
+from flota.overlay.errors import OverlayError
+from flota.overlay.kernel import namespaces
+from flota.overlay.kernel.netlink import RouteSocket
+from flota.overlay.kernel.threads import open_home
+from flota.v1.checks_pb2 import CheckedTrial, HeldTrial, HoldTrialRequest
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
+from flota.v1.objects_pb2 import Task
+
+# Attempts beyond those of one probe: WireGuard may have a handshake to make first.
+_ROUNDS = 3
+_SMALL = 64
+
+
+class Overlay(Protocol):
+    """overlay.Network"""
+
+    def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None: ...
+    async def attach(self, task: Task) -> object: ...
+    async def detach(self, task_id: str) -> None: ...
+    async def settled(self) -> None: ...
+
+
+@asynccontextmanager
+async def on_trial_networks(
+    overlay: Overlay, request: HoldTrialRequest, node_id: str, run_directory: Path
+) -> AsyncIterator[list[HeldTrial]]:
+    """Be on these networks meanwhile; gives the MTU of each, or why this node cannot be on it."""
+    changes = [AssignmentChange(network=one) for one in request.networks]
+    changes += [AssignmentChange(peer=one) for one in request.peers]
+    async with AsyncExitStack() as stack:
+        overlay.apply(changes, complete=False)
+        stack.callback(overlay.apply, [_removal(change) for change in changes], complete=False)
+        own = [peer for peer in request.peers if peer.node_id == node_id]
+        for peer in own:
+            stack.push_async_callback(_detach, overlay, peer.network_id)
+        held = [await _attach(overlay, peer, run_directory) for peer in own]
+        # A busy node is never idle; its probes are repeated.
+        with suppress(TimeoutError):
+            await asyncio.wait_for(overlay.settled(), 1.0)
+        yield held
+
+
+async def _attach(overlay: Overlay, peer: NetworkPeer, run_directory: Path) -> HeldTrial:
+    """The namespace has the id of its network."""
+    task = Task(id=peer.network_id)
+    task.networks.add(network_id=peer.network_id, addresses=peer.addresses)
+    try:
+        await overlay.attach(task)
+        mtu = await asyncio.to_thread(_mtu, task_namespace(run_directory, task.id))
+    except (OverlayError, OSError) as error:
+        return HeldTrial(network_id=peer.network_id, error=str(error))
+    return HeldTrial(network_id=peer.network_id, mtu=mtu)
+
+
+async def _detach(overlay: Overlay, task_id: str) -> None:
+    await to_the_end(overlay.detach(task_id))
+
+
+def _removal(change: AssignmentChange) -> AssignmentChange:
+    removal = AssignmentChange()
+    removal.CopyFrom(change)
+    removal.action = AssignmentChange.ACTION_REMOVE
+    return removal
+
+
+def _mtu(namespace: Path) -> int:
+    with _inside(namespace), RouteSocket() as routes:
+        index = routes.link("eth0") or 0
+        return routes.mtu_of_address(routes.addresses(index)[0]) or 0
+
+
+@contextmanager
+def _inside(namespace: Path) -> Iterator[None]:
+    home = open_home()
+    try:
+        with namespaces.entered(namespace, home):
+            yield
+    finally:
+        os.close(home)
+
+
+def try_path(asked: CheckedTrial, run_directory: Path) -> CheckedTrial:
+    """Send packets of `asked.mtu` bytes over a trial network, and smaller ones if those are lost. Blocking."""
+    found = CheckedTrial()
+    found.CopyFrom(asked)
+    try:
+        with _inside(task_namespace(run_directory, asked.network_id)):
+            if any(probes.round_trip(asked.address, _SMALL) is not None for _ in range(_ROUNDS)):
+                found.passes = probes.largest(asked.address, asked.mtu)
+    except OSError as error:
+        found.error = str(error)
+    return found

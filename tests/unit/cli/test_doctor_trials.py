@@ -1,0 +1,103 @@
+"""What `doctor` makes of trial networks, published ports, subnets, and managers that fall behind."""
+
+import pytest
+
+from flota.cli.doctor import managers, network, subnets, swarm, trials
+from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, CheckedWay, NetworkReport
+from flota.v1.objects_pb2 import Cluster, ManagerStatus, Network, Node, Task
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
+
+NAMES = network.Names(nodes={"a": "m1", "b": "w1"}, networks={}, addresses={})
+
+
+def said(findings) -> list[tuple[str, str]]:
+    return [(one.verdict, one.what) for one in findings]
+
+
+def node(name: str, address: str = "", *ranges: str) -> Node:
+    made = Node(id=name, role=NodeRole.NODE_ROLE_MANAGER)
+    made.description.hostname, made.status.address, made.status.state = name, address, NodeState.NODE_STATE_READY
+    made.description.address_ranges.extend(ranges)
+    made.manager_status.reachability = ManagerStatus.REACHABILITY_REACHABLE
+    return made
+
+
+@pytest.mark.parametrize(
+    ("trial", "encrypts", "verdict", "advice"),
+    [
+        ({"passes": 1450}, False, "ok", ""),
+        ({"passes": 1350}, False, "failure", "lower the MTU of both nodes' interfaces by 100"),
+        ({}, False, "failure", "let UDP 4789"),
+        ({"encrypted": True}, True, "failure", "let UDP 51820 and 51821"),
+        ({"encrypted": True}, False, "warning", "let UDP 51820 and 51821"),
+        ({"error": "no VXLAN"}, False, "failure", "run flota doctor there"),
+    ],
+)
+def test_trials(trial, encrypts, verdict, advice) -> None:
+    report = NetworkReport(node_id="a", trials=[CheckedTrial(node_id="b", mtu=1450, **trial)])
+    [found] = trials.trials([report], NAMES, encrypts)
+    assert (found.verdict, found.advice[: len(advice)]) == (verdict, advice)
+
+
+def test_a_node_that_was_not_tried_is_never_well() -> None:
+    [found] = trials.trials([NetworkReport(node_id="b", untried="no such method")], NAMES, False)
+    assert (found.verdict, found.area) == ("warning", "node w1")
+
+
+@pytest.mark.parametrize(("passes", "failures"), [(1450, 0), (0, 1)])
+def test_dropped_pings_are_no_fault_where_networks_work(passes, failures) -> None:
+    report = NetworkReport(
+        node_id="a", ways=[CheckedWay(node_id="b")], trials=[CheckedTrial(node_id="b", passes=passes)]
+    )
+    assert len(list(network.ways(trials.without_filtered_pings([report]), NAMES))) == failures
+
+
+def test_ports() -> None:
+    def tried(answer) -> list[tuple[str, str]]:
+        port = CheckedPort(node_id="b", port=8080, service="web", answer=answer)
+        return said(trials.ports([NetworkReport(node_id="a", ports=[port])], NAMES))
+
+    assert tried(CheckedPort.ANSWER_NONE) == [("failure", "port 8080 of web on w1 does not answer m1")]
+    assert tried(CheckedPort.ANSWER_REFUSED) == [("warning", "port 8080 of web refuses connections on w1")]
+    assert [verdict for verdict, _ in tried(CheckedPort.ANSWER_ACCEPTED)] == ["ok"]
+
+
+def test_subnets_before_and_after_renumbering() -> None:
+    ingress = Network(id="i")
+    ingress.spec.annotations.name, ingress.spec.ingress = "ingress", True
+    ingress.ipam.add(subnet="10.0.0.0/24")
+    nodes = [node("m1", "192.168.1.2"), node("w1", "10.0.0.2", "10.0.0.0/24")]
+    [found] = subnets.subnets(Cluster(), [ingress], nodes, [])
+    assert (found.verdict, found.advice) == ("failure", "flota swarm update --renumber")
+    assert "collides with 10.0.0.0/24, an address or route of w1: published ports do not answer" in found.what
+
+    ingress.ipam[0].subnet = "10.0.2.0/24"
+    ingress.retired.subnets.append("10.0.0.0/24")
+    for address, verdict in (("10.0.0.2/24", "failure"), ("10.0.0.3/24", "warning")):
+        task = Task(id="t")
+        task.service_annotations.name = "web"
+        task.networks.add(network_id="i", addresses=[address])
+        [found] = subnets.subnets(Cluster(), [ingress], nodes, [task])
+        assert (found.verdict, found.advice) == (verdict, "flota service update --force web")
+    assert [one.verdict for one in subnets.subnets(Cluster(), [ingress], nodes, [])] == ["ok"]
+
+
+@pytest.mark.parametrize(
+    ("behind", "is_stuck"), [([3, 3, 3], True), ([3, 9, 20], True), ([9, 3, 3], False), ([0, 1, 1], False)]
+)
+def test_a_manager_that_does_not_catch_up(behind, is_stuck) -> None:
+    looks = [[node("m3")] for _ in behind]
+    for [one], count in zip(looks, behind, strict=True):
+        one.manager_status.behind = count
+    assert bool(list(managers.stuck(looks))) == is_stuck
+
+
+def test_an_unreachable_manager_and_a_silent_node_fail_although_the_quorum_is_safe() -> None:
+    nodes = [node(f"m{number}") for number in range(5)]
+    nodes[4].manager_status.reachability = ManagerStatus.REACHABILITY_UNREACHABLE
+    assert ("failure", "m4 stores nothing: the leader does not reach it") in said(swarm.nodes_found(nodes))
+    nodes[4].status.state = NodeState.NODE_STATE_DOWN
+    nodes[4].status.silent_since.seconds = 1
+    assert ("failure", "no longer heard by the managers: m4") in said(swarm.nodes_found(nodes))
+    nodes[4].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
+    assert "failure" not in dict(said(swarm.nodes_found(nodes)))
