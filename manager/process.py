@@ -154,6 +154,7 @@ class Manager:
             config.node_id,
             usage=self._dispatcher.usage,
             operations=self._operations,
+            clones=self._dispatcher.clones,
         )
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)
         self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file)
@@ -206,6 +207,7 @@ class Manager:
             served.cancel()
             await asyncio.gather(opening, return_exceptions=True)
         raft.quorum.name_of = self._name_of
+        raft.finder.hint(map(with_port, config.join_addresses))
         self.store.use(raft)
         self._membership.attach(raft.changes)
         self._router.use(raft)

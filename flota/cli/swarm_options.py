@@ -33,7 +33,7 @@ def address_options(function: F) -> F:
         click.option(
             "--advertise-addr",
             metavar="ADDRESS",
-            help="Address or interface at which other nodes reach this one, with :PORT if not 2377 "
+            help="Address, DNS name or interface at which other nodes reach this one, with :PORT if not 2377 "
             "(default: the machine's only address).",
         ),
         click.option("--listen-addr", metavar="ADDRESS", help="Address to listen on (0.0.0.0:2377)."),

@@ -1,8 +1,8 @@
 """A node's listen and advertise addresses: from the command line, or found on this machine's interfaces.
 
 An address is an IP address or the name of an interface, with a port where one makes sense; the rules and most of the
-sentences are Docker's (moby's daemon/cluster/listen_addr.go). Interfaces are looked up only when something depends on
-them.
+sentences are Docker's (moby's daemon/cluster/listen_addr.go). The advertised one may be a DNS name, too. Interfaces are
+looked up only when something depends on them.
 """
 
 import asyncio
@@ -28,6 +28,14 @@ _INNER = frozenset({"vxlan", "wireguard", "tun", "dummy", "ipvlan", "macvtap", "
 # netdevice(7): asks for an interface's first IPv4 address. The structure has the name, and room for a sockaddr_in.
 _SIOCGIFADDR = 0x8915
 _IFREQ = struct.Struct("16s4x4s16x")
+# The last label of a DNS name is not a number (RFC 1123, 2.1).
+_NAME = re.compile(r"([A-Za-z0-9_-]+\.)*[A-Za-z0-9_-]*[A-Za-z][A-Za-z0-9_-]*\.?")
+# For each of `hosts`: its flag, and the record's field for its interface.
+_USES = (
+    ("--advertise-addr", "advertise_interface"),
+    ("--data-path-addr", "data_path_interface"),
+    ("--listen-addr", "listen_interface"),
+)
 
 
 @dataclass(frozen=True)
@@ -62,7 +70,9 @@ def _interface(link: dict[str, object]) -> Interface:
     for info in infos if isinstance(infos, list) else []:
         address = ipaddress.ip_address(info.get("local", "0.0.0.0"))
         # Includes loopback addresses, if the interface is named; never link-local ones.
-        if not address.is_link_local and not address.is_unspecified and not info.get("temporary"):
+        # A floating address is deprecated and has no subnet (overlay/ingress/floating_addresses.py).
+        floats = info.get("deprecated") and info.get("prefixlen") == address.max_prefixlen
+        if not (address.is_link_local or address.is_unspecified or info.get("temporary") or floats):
             found.append(address)
     details = link.get("linkinfo")
     kind = details.get("info_kind", "") if isinstance(details, dict) else ""
@@ -79,14 +89,60 @@ async def new_record(
     Raises InvalidArgument, FailedPrecondition.
     """
     interfaces = interfaces or machine_interfaces
-    listen = await listen_address(wanted.listen_address, interfaces)
-    advertise = await advertise_address(wanted.advertise_address, listen, toward, interfaces)
-    return NodeRecord(
-        listen_address=listen,
-        advertise_address=advertise,
-        data_path_address=await data_path_address(wanted.data_path_address, advertise, interfaces),
-        advertise_interface=await interface_with(advertise, interfaces),
-    )
+    record = NodeRecord(listen_address=await listen_address(wanted.listen_address, interfaces))
+    await _set_advertised(record, wanted.advertise_address, toward, interfaces)
+    record.data_path_address = await data_path_address(wanted.data_path_address, record.advertise_address, interfaces)
+    await note_interfaces(record, interfaces)
+    return record
+
+
+async def change(
+    record: NodeRecord, wanted: InitRequest | JoinRequest, toward: str = "", interfaces: Interfaces | None = None
+) -> None:
+    """Give a member the addresses that `wanted` names. Those that were the advertised one follow it.
+
+    Raises InvalidArgument, FailedPrecondition.
+    """
+    interfaces = interfaces or machine_interfaces
+    before = hosts(record)
+    if wanted.listen_address:
+        record.listen_address = await listen_address(wanted.listen_address, interfaces)
+    if wanted.advertise_address:
+        await _set_advertised(record, wanted.advertise_address, toward, interfaces)
+        new = hosts(record)[0]
+        if record.data_path_address == before[0]:
+            record.data_path_address = new
+        if hosts(record)[2] == before[0] and not wanted.listen_address and await interface_with(new, interfaces):
+            _replace(record, before[0], new)
+    if wanted.data_path_address:
+        record.data_path_address = await data_path_address(wanted.data_path_address, "", interfaces)
+    for old, host, (_, field) in zip(before, hosts(record), _USES, strict=True):
+        if host != old:
+            record.ClearField(field)  # type: ignore[arg-type]
+    await note_interfaces(record, interfaces)
+
+
+async def _set_advertised(record: NodeRecord, text: str, toward: str, interfaces: Interfaces) -> None:
+    """`text` may be a DNS name, too. Raises InvalidArgument, FailedPrecondition."""
+    listen = record.listen_address
+    name, port = _split("advertise address", text, int(listen.rpartition(":")[2]))
+    there = await interfaces() if _NAME.fullmatch(name) else None
+    if there is None or any(one.name == name for one in there):
+        record.advertise_address, record.advertise_name = await advertise_address(text, listen, toward, interfaces), ""
+        return
+    if not (found := await _look_up(name)):
+        known = ", ".join(one.name for one in there) or "none"
+        raise InvalidArgument.of(
+            "advertise address",
+            text,
+            f"an IP address, a DNS name that resolves or an interface of this machine is needed (interfaces that are "
+            f"up: {known})",
+        )
+    named = [host for host in found if not _is_loopback(host)]
+    own = [host for host in named if any(host in one.addresses for one in there)]
+    # Debian gives a machine's own name a loopback address, which says nothing of where others find it.
+    host = (own or named or [_host(await advertise_address("", listen, toward, interfaces))])[0]
+    record.advertise_address, record.advertise_name = _join(host, port), name
 
 
 async def listen_address(text: str, interfaces: Interfaces) -> str:
@@ -193,25 +249,86 @@ async def interface_with(address: str, interfaces: Interfaces) -> str:
         return ""
 
 
-async def followed(record: NodeRecord, interfaces: Interfaces) -> bool:
-    """Take over the address that our interface has by now, as after a new DHCP lease; True when there was one.
+def hosts(record: NodeRecord) -> list[str]:
+    """The IP addresses that the node advertises, has as its data path, and listens on."""
+    return [_host(record.advertise_address), record.data_path_address, _host(record.listen_address)]
 
-    Only when the old one is on no interface any more, and the new one is beyond doubt.
+
+def advertised(record: NodeRecord) -> str:
+    """host:port by which other nodes call this one's manager: its DNS name, if one was given."""
+    port = record.advertise_address.rpartition(":")[2]
+    return f"{record.advertise_name}:{port}" if record.advertise_name else record.advertise_address
+
+
+def _host(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+async def note_interfaces(record: NodeRecord, interfaces: Interfaces) -> None:
+    """Remember which interface has each of the record's addresses, where one has."""
+    for host, (_, field) in zip(hosts(record), _USES, strict=True):
+        if not ipaddress.ip_address(host).is_unspecified and (name := await interface_with(host, interfaces)):
+            setattr(record, field, name)
+
+
+async def missing(record: NodeRecord, interfaces: Interfaces) -> dict[str, tuple[str, str]]:
+    """The record's addresses that an interface has had and none has now → their flag, and that interface."""
+    found: dict[str, tuple[str, str]] = {}
+    for host, (flag, field) in zip(hosts(record), _USES, strict=True):
+        if (name := getattr(record, field)) and host not in found and not await interface_with(host, interfaces):
+            found[host] = flag, name
+    return found
+
+
+async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequence[str] = ()) -> bool:
+    """Take over the addresses that our interfaces have by now, as after a new DHCP lease; True when there was one.
+
+    Only when the old one is on no interface any more, and the new one is beyond doubt: the interface's only one of that
+    family, or the one from which `managers` are reached. Behind a NAT, a DNS name is followed instead.
     """
-    if not record.advertise_interface or await interface_with(record.advertise_address, interfaces):
-        return False
-    old, port = _split("advertise address", record.advertise_address, DEFAULT_PORT)
-    try:
-        new = _of_interface("advertise address", old, record.advertise_interface, await interfaces())
-    except (FailedPrecondition, InvalidArgument):
-        return False
-    record.advertise_address = _join(new, port)
+    before = hosts(record)
+    for old, (_, name) in (await missing(record, interfaces)).items():
+        with suppress(FailedPrecondition):
+            there = [host for one in await interfaces() if one.name == name for host in one.addresses]
+            same = [host for host in there if (":" in host) == (":" in old)]
+            new = same[0] if len(same) == 1 else await own_toward(managers) if same else ""
+            if new in same:
+                _replace(record, old, new)
+    if record.advertise_name and not record.advertise_interface:
+        named = [host for host in await _look_up(record.advertise_name) if not _is_loopback(host)]
+        if named and before[0] not in named:
+            _replace(record, before[0], named[0])
+    return hosts(record) != before
+
+
+def _replace(record: NodeRecord, old: str, new: str) -> None:
+    for field in ("advertise_address", "listen_address"):
+        host, port = _split(field, getattr(record, field), DEFAULT_PORT)
+        if host == old:
+            setattr(record, field, _join(new, port))
     if record.data_path_address == old:
         record.data_path_address = new
-    listen, listen_port = _split("listen address", record.listen_address, DEFAULT_PORT)
-    if listen == old:
-        record.listen_address = _join(new, listen_port)
-    return True
+
+
+async def own_toward(managers: Sequence[str]) -> str:
+    """Our address on the way to the first of these managers that there is a route to; empty when there is none."""
+    for manager in managers:
+        if own := await asyncio.to_thread(_address_toward, manager):
+            return own
+    return ""
+
+
+async def _look_up(name: str) -> list[str]:
+    """The addresses of a DNS name, IPv4 first; none when it has none."""
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_DGRAM)
+    except (OSError, UnicodeError):
+        return []
+    return sorted({str(entry[4][0]).partition("%")[0] for entry in found}, key=lambda host: (":" in host, host))
+
+
+def _is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host).is_loopback
 
 
 def _only_address(interfaces: Sequence[Interface]) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from flota.node.addresses import advertised
 from flota.node.options import DaemonOptions
 from flota.node.paths import NodePaths
 from flota.rpc.auth.identity import Identity
@@ -74,7 +75,7 @@ def manager_config(
         raft_directory=str(paths.raft),
         socket=str(paths.child_socket("manager")),
         listen_address=record.listen_address,
-        advertise_address=record.advertise_address,
+        advertise_address=advertised(record),
         metrics_address=options.manager_metrics,
         credential_helpers=options.credential_helpers,
     )

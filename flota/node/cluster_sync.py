@@ -18,6 +18,7 @@ from flota.base.background import TaskGroup
 from flota.manager.ca.certificates import BACKDATE
 from flota.manager.ca.join import renew_certificate
 from flota.manager.ca.service import wants_new_certificate
+from flota.node import clone
 from flota.node.certificate import is_good
 from flota.node.certificate import now as _now
 from flota.node.expired_certificate import after_refusal
@@ -56,6 +57,16 @@ class ClusterSync:
             group.create_task(self._follow_worker())
             group.create_task(self._follow_manager())
             group.create_task(self._renew())
+            group.create_task(self._report_clone())
+
+    async def _report_clone(self) -> None:
+        while True:
+            if self._node.clone is not None:
+                identity, record = self._node.clone
+                managers = [*(peer.address for peer in record.managers), *record.join_addresses]
+                with suppress(OSError):
+                    await clone.report(identity, list(dict.fromkeys(managers)))
+            await asyncio.sleep(clone.REPORT_EVERY)
 
     async def _follow_worker(self) -> None:
         while True:
@@ -85,12 +96,21 @@ class ClusterSync:
 
     async def _apply(self, message: SessionMessage) -> None:
         node = self._node
+        if message.clone_reason:
+            async with node.lock:
+                if node.record is not None:
+                    await node.become_clone(message.clone_reason)
+            return
         await node.set_session(message)
         async with node.lock:
             identity, record = node.identity, node.record
             if identity is None or record is None or message.node.id != identity.node_id:
                 return
             if message.managers and list(message.managers) != list(record.managers):
+                was = {peer.node_id: peer.address for peer in record.managers}
+                node.addresses_changed |= any(
+                    was.get(one.node_id, one.address) != one.address for one in message.managers
+                )
                 del record.managers[:]
                 record.managers.extend(message.managers)
                 try:

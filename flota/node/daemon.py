@@ -16,6 +16,7 @@ from flota.base.background import TaskGroup, Watch, lasting
 from flota.base.logging import configure
 from flota.base.own_memory import disable_core_dumps
 from flota.base.unused_memory import give_back_memory
+from flota.node.address_changes import AddressWatch
 from flota.node.cluster_sync import ClusterSync
 from flota.node.node import Node, Programs
 from flota.node.options import DaemonOptions
@@ -101,6 +102,7 @@ async def _run(node: Node, notifier: Notifier) -> str:
         async with TaskGroup() as group:
             tasks = [
                 group.create_task(lasting(ClusterSync(node).run, "following the swarm")),
+                group.create_task(lasting(AddressWatch(node).run, "following this machine's addresses")),
                 group.create_task(lasting(node.gateway.run, "the socket of Docker's clients")),
                 group.create_task(lasting(node.dashboard.run, "the dashboard")),
                 group.create_task(lasting(give_back_memory, "unused memory")),

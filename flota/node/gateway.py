@@ -51,6 +51,12 @@ class Gateway:
         self._tls = tls
         self._link = link
         self._sockets: list[socket.socket] = []
+        self._process: ChildProcess | None = None
+
+    async def names_changed(self) -> None:
+        """End a process whose certificate has the old names; the next request starts another one."""
+        if self._process is not None and self._listen and self._tls is None:
+            await self._process.end()
 
     def open(self) -> None:
         """Listen. Raises CannotStart."""
@@ -91,9 +97,11 @@ class Gateway:
                 argv = [*self._argv, *(f"--name={name}" for name in self._names())]
                 process = await ChildProcess.start("gateway", argv, [one.fileno() for one in self._sockets])
                 try:
+                    self._process = process
                     await process.configure(b"")
                     how = await process.ended()
                 finally:
+                    self._process = None
                     await process.end()
             except ChildFailed as failure:
                 how = str(failure)

@@ -16,9 +16,11 @@ from flota.manager.ca.join import IssuedIdentity, request_certificate, with_port
 from flota.manager.operations.rules import check_cluster_spec, check_pools
 from flota.node import addresses
 from flota.node import record as records
+from flota.node.address_changes import take_addresses
 from flota.node.child_config import BootstrapOptions
 from flota.node.forced_settings import apply_settings
 from flota.node.node import Node
+from flota.node.rejoin import rejoin
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import (
     DeadlineExceeded,
@@ -32,6 +34,7 @@ from flota.v1.ca_pb2 import WithdrawNodeRequest
 from flota.v1.ca_pb2_grpc import NodeCaStub
 from flota.v1.control_pb2 import GetJoinTokensRequest, GetUnlockKeyRequest
 from flota.v1.control_pb2_grpc import ControlStub
+from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import AgentStatusRequest, InitRequest, InitResponse, JoinRequest, JoinResponse
 from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.process_pb2 import NodeRecord
@@ -82,6 +85,8 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
     if not request.addresses:
         raise InvalidArgument("no manager's address was given: name one to join through, host[:port]")
     _check_availability(request.availability)
+    if node.is_member and not node.operation and (answer := await rejoin(node, request)) is not None:
+        return answer
     async with entering(node, "join"):
         managers = [with_port(address) for address in request.addresses]
         record = await addresses.new_record(request, toward=managers[0])
@@ -98,7 +103,21 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         node.begin(node.manager.discard_spare())
     role = NodeRole.Name(issued.role).removeprefix("NODE_ROLE_").lower()
     _log.info("joined a swarm", node_id=issued.node_id, role=role, address=record.advertise_address)
-    return JoinResponse(node_id=issued.node_id, role=issued.role, warnings=issued.warnings)
+    session = node.session or SessionMessage()
+    return JoinResponse(
+        node_id=issued.node_id,
+        role=issued.role,
+        replaced_node_id=session.node.replaced_node_id,
+        warnings=[*issued.warnings, *(_of_namesake(session, other) for other in session.namesakes)],
+    )
+
+
+def _of_namesake(session: SessionMessage, other: Peer) -> str:
+    return (
+        f"the hostname {session.node.description.hostname} is ambiguous: node {other.node_id} at {other.address} "
+        "has it too. If this machine replaces that one, run on a manager: "
+        f"flota node replace {other.node_id} {session.node.id}"
+    )
 
 
 async def _address_ranges(node: Node, record: NodeRecord) -> list[str]:
@@ -151,12 +170,10 @@ async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
         assert identity is not None
         before = NodeRecord()
         before.CopyFrom(record)
-        if request.listen_address:
-            record.listen_address = await addresses.listen_address(request.listen_address, addresses.machine_interfaces)
-        if request.advertise_address:
-            record.advertise_address = await addresses.advertise_address(
-                request.advertise_address, record.listen_address, "", addresses.machine_interfaces
-            )
+        changed = NodeRecord()
+        changed.CopyFrom(record)
+        await addresses.change(changed, request)
+        record.CopyFrom(changed)
         del record.managers[:]
         record.managers.add(node_id=identity.node_id, address=record.advertise_address)
         # Those managers are of another cluster from now on.
@@ -174,6 +191,8 @@ async def _force_new_cluster(node: Node, request: InitRequest) -> InitResponse:
             node.bootstrap = None
             node.operation = ""
         await node.save_record()
+        if addresses.hosts(record) != addresses.hosts(before) or record.advertise_address != before.advertise_address:
+            await take_addresses(node, record)
     await apply_settings(node, request.spec)
     return await join_instructions(node)
 
@@ -191,7 +210,7 @@ async def join_instructions(node: Node) -> InitResponse:
     return InitResponse(
         node_id=node.identity.node_id,
         tokens=answer.tokens,
-        address=node.record.advertise_address,
+        address=addresses.advertised(node.record),
         unlock_key=locking.unlock_key,
     )
 

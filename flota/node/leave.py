@@ -56,7 +56,7 @@ async def leave(node: Node, force: bool) -> None:
     async with node.lock:
         if not node.is_member:
             raise FailedPrecondition("This node is not part of a swarm")
-        if node.trouble and not force:
+        if node.trouble and node.clone is None and not force:
             raise FailedPrecondition(node.trouble)
         node.operation = "leave"
         try:

@@ -6,8 +6,10 @@ are removed at the next start.
 """
 
 import asyncio
+import copy
 import shutil
 import socket
+import time
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,7 +22,7 @@ from flota.manager.ca.own_signature import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 from flota.manager.raft.storage import Storage
-from flota.node import addresses, certificate, child_config
+from flota.node import addresses, certificate, child_config, clone
 from flota.node import record as records
 from flota.node.autolock import LOCKED, Keys, is_sealed
 from flota.node.child_config import BootstrapOptions
@@ -100,6 +102,13 @@ class Node:
         self.bootstrap: BootstrapOptions | None = None
         # Why this node cannot take part although it is a member; empty when it can.
         self.trouble = ""
+        # If the reason is that this machine is a clone: the identity and the record of its disk.
+        self.clone: tuple[Identity, NodeRecord] | None = None
+        self._boot_id = ""
+        # Whether its address or a manager's has changed since the daemon started, or the last `swarm join`.
+        self.addresses_changed = False
+        # As `addresses.missing` found last.
+        self.missing_addresses: dict[str, tuple[str, str]] = {}
         # Whether the reason is a missing unlock key.
         self.locked = False
         # The keys for this node's files, and the error that its manager process reported.
@@ -129,6 +138,7 @@ class Node:
         """Resume the stored membership. Raises CannotStart."""
         for child in (self.worker, self.manager):
             await until_predecessor_ended(child.name, self.paths.child_file(child.name))
+        self._boot_id = clone.boot_id(self.paths.boot_id)
         self.record = records.load(self.paths.record)
         if self.record is None and Storage.is_of_a_member(self.paths.raft):
             # Power failed during a join, and the managers may already count this one as a member.
@@ -158,7 +168,7 @@ class Node:
     async def resume(self, keys: Keys) -> None:
         """Be what the record says, once `keys` are known. Raises CannotStart."""
         self.keys = keys
-        self.trouble, self.locked = "", False
+        self.trouble, self.locked, self.clone = "", False, None
         self.record = records.load(self.paths.record)
         try:
             Identity.finish(self.paths.identity)
@@ -175,15 +185,51 @@ class Node:
             )
             _log.error("cannot take part in the swarm", reason=self.trouble)
             return
-        if self.record is not None and await addresses.followed(self.record, addresses.machine_interfaces):
-            _log.warning("this node's address has changed", address=self.record.advertise_address)
+        if self.record is not None:
+            if reason := self.record.clone_reason or await clone.original_manager(self.identity, self.record):
+                await self.become_clone(reason)
+                return
+            await self._follow_interfaces(self.record)
+        await self.sign_locally()
+        await self.worker.ensure_running(self.worker_config)
+        await self._follow_role()
+
+    async def _follow_interfaces(self, record: NodeRecord) -> None:
+        before = copy.deepcopy(record)
+        await addresses.followed(record, addresses.machine_interfaces, self.other_managers())
+        self.note_move(before)
+        # Earlier releases have not noted all of them.
+        await addresses.note_interfaces(record, addresses.machine_interfaces)
+        if record != before:
             try:
                 await self.save_record()
             except OSError as error:
                 _log.warning("cannot store the new address", reason=str(error))
-        await self.sign_locally()
-        await self.worker.ensure_running(self.worker_config)
-        await self._follow_role()
+
+    def note_move(self, before: NodeRecord) -> None:
+        """The record may have other addresses than `before`."""
+        assert self.record is not None
+        old, new = addresses.hosts(before), addresses.hosts(self.record)
+        if old != new:
+            self.addresses_changed = True
+            _log.warning("this node's address has changed", address=new[0], data_path=new[1], was=old[0])
+        if old[0] != new[0]:
+            self.record.former_address, self.record.moved_at = old[0], int(time.time())
+
+    async def become_clone(self, reason: str) -> None:
+        """Another machine is this node: take no part, also after a restart. The swarm's tasks end here; data stays."""
+        assert self.identity is not None
+        assert self.record is not None
+        _log.error("this machine is a clone, and takes no part in the swarm", reason=reason, remedy=clone.REMEDY)
+        self.record.clone_reason = reason
+        try:
+            await self.save_record()
+        except OSError as error:
+            _log.warning("cannot store that this machine is a clone", reason=str(error))
+        await self.manager.stop()
+        self.clone, self.trouble = (self.identity, self.record), clone.trouble(reason)
+        self.record = self.identity = self.session = None
+        await self.run_outside_cluster()
 
     async def stop(self) -> None:
         """End the children; containers stay."""
@@ -218,7 +264,9 @@ class Node:
         """This machine's names, including the address under which other nodes reach it."""
         address = self.record.advertise_address.rpartition(":")[0].strip("[]") if self.record is not None else ""
         listening = self.options.docker_listen.rpartition(":")[0].strip("[]")
-        names = (self.hostname, address, "localhost", "127.0.0.1", "" if listening in ("0.0.0.0", "::") else listening)
+        listening = "" if listening in ("0.0.0.0", "::") else listening
+        name = self.record.advertise_name if self.record is not None else ""
+        names = (self.hostname, address, name, "localhost", "127.0.0.1", listening)
         return [*dict.fromkeys(each for each in names if each)]
 
     @property
@@ -277,7 +325,11 @@ class Node:
         """The worker's current configuration."""
         # A manager that is joining answers only when it is a voter: until then its worker asks the others.
         managers = self.other_managers() if self.operation == "join" else self.manager_addresses()
-        return child_config.worker_config(self.options, self.paths, self.hostname, self.record, self.identity, managers)
+        config = child_config.worker_config(
+            self.options, self.paths, self.hostname, self.record, self.identity, managers
+        )
+        config.boot_id = self._boot_id
+        return config
 
     def manager_config(self) -> ManagerConfig:
         """The manager's current configuration."""
@@ -358,9 +410,7 @@ class Node:
     async def save_record(self) -> None:
         """Write the record as it is now."""
         assert self.record is not None
-        copy = NodeRecord()
-        copy.CopyFrom(self.record)
-        await asyncio.to_thread(records.store, self.paths.record, copy)
+        await asyncio.to_thread(records.store, self.paths.record, copy.deepcopy(self.record))
 
     async def trust_root(self, identity: Identity, root_pem: bytes) -> None:
         """Trust another root, of which our certificate is, from now on."""
@@ -406,10 +456,10 @@ class Node:
 
     def forget(self) -> None:
         """This machine is in no cluster."""
-        self.record = self.identity = self.session = None
+        self.record = self.identity = self.session = self.clone = None
         self.trouble = self.signing_error = self.manager_trouble = ""
-        self.locked = self.key_exposed = self._keys_locked = False
-        self.keys = Keys()
+        self.locked = self.key_exposed = self._keys_locked = self.addresses_changed = False
+        self.keys, self.missing_addresses = Keys(), {}
 
     async def forget_files(self) -> None:
         """Remove what is on disk of a membership, beside the record."""

@@ -52,6 +52,11 @@ class NodePaths:
         return self.state / "dashboard"
 
     @property
+    def boot_id(self) -> Path:
+        """What tells this machine from others with a copy of its disk."""
+        return self.run / "boot-id"
+
+    @property
     def socket(self) -> Path:
         """The socket for the command line and other tools."""
         return self.run / "flota.sock"

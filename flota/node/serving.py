@@ -8,6 +8,7 @@ import grpc.aio
 
 from flota.base.socket_files import share
 from flota.base.stored import release
+from flota.node.address_changes import faults
 from flota.node.join import init, join
 from flota.node.leave import leave
 from flota.node.node import Node
@@ -88,7 +89,11 @@ class Local(local_pb2_grpc.LocalServicer):
             answer.node_id, answer.cluster_id, answer.role = identity.node_id, identity.cluster_id, identity.role
             answer.node_address = record.advertise_address.rpartition(":")[0].strip("[]")
             answer.managers.extend(record.managers)
+            if not record.advertise_name:
+                answer.former_address, answer.moved_at = record.former_address, record.moved_at
             answer.docker_address = node.docker_address
+        answer.address_faults.extend(faults(node))
+        answer.is_clone = node.clone is not None
         metrics = [node.options.worker_metrics, node.options.manager_metrics if node.is_manager else ""]
         answer.metrics_addresses.extend(address for address in metrics if address)
         return answer

@@ -45,6 +45,7 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         *,
         usage: Callable[[str], NodeUsage | None] = lambda _: None,
         operations: Operations | None = None,
+        clones: Callable[[str], list[str]] = lambda _: [],
     ) -> None:
         """`members` is Raft's view of its group; `rng` makes ids; `usage` tells how full a node is."""
         self._operations = operations or Operations(store, clock, rng)
@@ -54,6 +55,7 @@ class ControlBase(control_pb2_grpc.ControlServicer):
         self._members = members
         self._own_node_id = own_node_id
         self._usage = usage
+        self._clones = clones
         self._streams: set[Stream] = set()
 
     async def _fresh(self) -> Store:

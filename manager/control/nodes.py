@@ -57,7 +57,7 @@ class Nodes(ControlBase):
             roles = set(request.filters.roles)
             nodes = [node for node in nodes if node.role in roles]
         members = self._members()
-        shown = (with_member(node, members) for node in matching(nodes, request.filters))
+        shown = (self._with_clones(with_member(node, members)) for node in matching(nodes, request.filters))
         return ListNodesResponse(nodes=map(self._with_usage, shown) if request.with_usage else shown)
 
     async def UpdateNode(self, request: UpdateNodeRequest, context: Any) -> UpdateNodeResponse:
@@ -85,6 +85,9 @@ class Nodes(ControlBase):
         """Forget a node and refuse its certificate. Raises NotFound, FailedPrecondition (still a manager, still up)."""
 
         def change(tx: Transaction) -> None:
+            if request.node_id and any(node.replaced_node_id == request.node_id for node in tx.nodes):
+                # Scripts remove a machine's former node after it has joined again.
+                return
             node = find(tx.nodes, "node", request.node_id)
             check_removal(node, self._members(), request.force)
             cluster = next(iter(tx.clusters), None)
@@ -96,7 +99,15 @@ class Nodes(ControlBase):
         return RemoveNodeResponse()
 
     def _shown_node(self, node: Node) -> Node:
-        return with_member(node, self._members())
+        return self._with_clones(with_member(node, self._members()))
+
+    def _with_clones(self, node: Node) -> Node:
+        if not (addresses := self._clones(node.id)):
+            return node
+        shown = Node()
+        shown.CopyFrom(node)
+        shown.clones.extend(addresses)
+        return shown
 
 
 def check_node_spec(spec: NodeSpec) -> None:

@@ -36,6 +36,8 @@ from flota.v1.dispatcher_pb2 import (
     HeartbeatRequest,
     HeartbeatResponse,
     ReportAnswer,
+    ReportCloneRequest,
+    ReportCloneResponse,
     SessionMessage,
     SessionRequest,
     TellSilentNodesRequest,
@@ -105,6 +107,10 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """How full a node is, as far as this leader was told."""
         return self._term.usage.get(node_id) if self._term is not None else None
 
+    def clones(self, node_id: str) -> list[str]:
+        """Addresses of machines that run a copy of the node's disk, as far as this leader knows."""
+        return self._term.clones(node_id) if self._term is not None else []
+
     def image_holders(self) -> ImageHolders | None:
         """Which nodes have which images; None while this manager does not lead."""
         return self._term.images if self._term is not None else None
@@ -124,7 +130,8 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return self._now()
 
     async def Session(self, request: SessionRequest, context: Any) -> AsyncIterator[SessionMessage]:
-        """Raises Unavailable, NotFound (the node was removed), ResourceExhausted, FailedPrecondition (it is over)."""
+        """Raises Unavailable, NotFound (the node was removed), ResourceExhausted, FailedPrecondition (it is over),
+        AlreadyExists (the caller is a clone)."""
         term = await self._fresh()
         session = term.open_session(current_caller(), request)
         try:
@@ -132,6 +139,11 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
                 yield message
         finally:
             term.close_session(session)
+
+    async def ReportClone(self, request: ReportCloneRequest, context: Any) -> ReportCloneResponse:
+        """Raises Unavailable."""
+        self._now().report_clone(current_caller())
+        return ReportCloneResponse()
 
     def silent(self, node_id: str, seconds: float) -> None:
         """The connection of a node to a manager is silent. No news for a manager that does not lead."""

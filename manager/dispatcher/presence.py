@@ -190,6 +190,11 @@ class Presence:
         node = self._nodes.get(node_id)
         return node.session if node is not None else None
 
+    def is_overdue(self, node_id: str, now: float) -> bool:
+        """Whether a heartbeat of the node is missing, or its connection is silent."""
+        node = self._nodes.get(node_id)
+        return node is not None and _is_overdue(node, now)
+
     def session(self, node_id: str, session_id: str) -> Session:
         """The node's session, if it is that one. Raises FailedPrecondition."""
         node = self._nodes.get(node_id)
@@ -236,6 +241,7 @@ class Presence:
         node = self._nodes[node_id]
         if node.state != NodeState.NODE_STATE_READY:
             raise FailedPrecondition(f"session {session.id!r} of node {node_id} has lost its stream: open a new one")
+        session.heartbeats += 1
         self._late += (min(max(0.0, now - node.due), _LATEST) - self._late) * _NEWEST
         period = self.period * self._rng.uniform(1 - JITTER, 1 + JITTER)
         node.heard, node.due = now, now + period
@@ -342,7 +348,7 @@ class Presence:
                     continue
                 if node.state == NodeState.NODE_STATE_DOWN:
                     silent += node.loss is not None and node.deadline > now - AT_ONCE
-                elif _is_missing(node) or now > node.due + _ON_ITS_WAY or node.quiet > -math.inf:
+                elif _is_missing(node) or _is_overdue(node, now):
                     silent += 1
                 else:
                     answering += 1
@@ -429,6 +435,10 @@ class Presence:
 
 def _is_missing(node: _Node) -> bool:
     return node.state in _MISSING and not node.restarts
+
+
+def _is_overdue(node: _Node, now: float) -> bool:
+    return now > node.due + _ON_ITS_WAY or node.quiet > -math.inf
 
 
 def _resumes(session: Session | None, session_id: str) -> bool:

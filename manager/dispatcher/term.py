@@ -17,11 +17,13 @@ from flota.manager.availability import is_restarting
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
+from flota.manager.dispatcher.clones import Clones, Machine
 from flota.manager.dispatcher.connection_draining import ConnectionDraining
 from flota.manager.dispatcher.image_holders import ImageHolders
 from flota.manager.dispatcher.image_rights import needed_by
 from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
+from flota.manager.dispatcher.namesakes import Namesakes
 from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
 from flota.manager.dispatcher.outbox import Outbox, gap
 from flota.manager.dispatcher.presence import RESTART_WITHIN, Presence
@@ -75,6 +77,9 @@ class Term:
         self._nodes = NodeWriter(store, clock)
         self._statuses = StatusWriter(store, clock, own_node_id, lambda: self._assignments.unready)
         self._presence = Presence(rng, self._moved, own_node_id, unreachable)
+        self._own_node_id = own_node_id
+        self._clones = Clones()
+        self._namesakes = Namesakes(store, clock)
         # How full each node is, as its last heartbeat said.
         self.usage: dict[str, NodeUsage] = {}
         self.images = ImageHolders(rng, self._host, self._processor)
@@ -131,16 +136,20 @@ class Term:
             group.create_task(self._watch_presence(), name="dispatcher: presence")
             group.create_task(self._nodes.run(), name="dispatcher: nodes")
             group.create_task(self._statuses.run(), name="dispatcher: status")
+            group.create_task(self._namesakes.run(), name="dispatcher: namesakes")
 
     # Calls.
 
     def open_session(self, caller: Caller, request: SessionRequest) -> Session:
-        """Register the caller. Raises NotFound, ResourceExhausted."""
+        """Register the caller. Raises NotFound, ResourceExhausted, and what `Clones.check` does."""
         node = self._store.nodes.get(caller.node_id)
         if node is None:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
         self.look_at_managers()
+        machine = Machine.of(request.description)
+        self._check_claim(node, machine, caller.address)
         session, replaced = self._presence.open(node.id, request.session_id, self._time())
+        session.machine = machine
         if replaced is not None:
             if replaced.id == session.id and replaced.outbox is not None:
                 session.outbox, replaced.outbox = replaced.outbox, None
@@ -150,9 +159,27 @@ class Term:
         REGISTRATIONS.inc()
         return session
 
+    def _check_claim(self, node: Node, machine: Machine, seen: str) -> None:
+        is_ready = self._presence.state(node.id) == NodeState.NODE_STATE_READY
+        live, now = self._presence.current(node.id) if is_ready else None, self._time()
+        # The machine of this leader's node is this one, wherever it was before.
+        if live is not None or node.id != self._own_node_id:
+            overdue = self._presence.is_overdue(node.id, now)
+            self._clones.check(node, machine, seen, live, overdue, now, self._clock.now())
+
+    def report_clone(self, caller: Caller) -> None:
+        """The caller knows that it is a clone."""
+        if self._store.nodes.get(caller.node_id) is not None:
+            self._clones.report(caller.node_id, caller.address, self._time())
+
+    def clones(self, node_id: str) -> list[str]:
+        """Addresses of machines that run a copy of the node's disk."""
+        return self._clones.of(node_id, self._time())
+
     async def session_messages(self, session: Session) -> AsyncIterator[SessionMessage]:
         """The session's stream. Raises what the session is ended with."""
         await self._nodes.written(session.node_id)
+        namesakes = await self._namesakes.welcome(session.node_id)
         sent: SessionMessage | None = None
         while session.is_open():
             node = self._store.nodes.get(session.node_id)
@@ -163,6 +190,7 @@ class Term:
                     managers=self._managers,
                     root_ca=self._root_ca,
                     takes_reports=True,
+                    namesakes=namesakes,
                     floating_addresses=self._floating_addresses(node.id),
                     succeeds_to_floating_addresses=self._succeeds(node.id),
                     registry_mirrors=self._spec().registry_mirrors,
@@ -354,6 +382,7 @@ class Term:
 
     def _note_node(self, node: Node, event: Event) -> None:
         if event.kind == StoreAction.KIND_REMOVE:
+            self._clones.forget(node.id)
             session = self._presence.forget(node.id)
             if session is not None:
                 session.end(NotFound(f"node {node.id} was removed from this cluster"))
@@ -362,6 +391,8 @@ class Term:
             self._expect(node.id)
         elif (session := self._presence.current(node.id)) is not None:
             session.notify()
+        elif node.status.state == NodeState.NODE_STATE_DOWN:
+            self._namesakes.went_down(node)
 
     async def _watch_presence(self) -> None:
         while True:

@@ -20,7 +20,7 @@ from flota.manager.raft.quorum import has_quorum
 from flota.manager.raft.quorum_watch import QuorumWatch
 from flota.manager.raft.transport import RaftTransport
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, Unavailable
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, Unavailable
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.raft_pb2 import (
     ConfChange,
@@ -144,8 +144,8 @@ class GroupChanges:
         if known is None or known.address == self._member.address:
             return
         # The leader cannot reach us, so we may not know the leader; any other manager passes this on.
-        others = [member.address for member in self._raft.conf.members if member.raft_id != self._raft.id]
-        for through in dict.fromkeys(address for address in (self._quorum.leader_address, *others) if address):
+        leader, connected = self._transport.address_of(self._raft.leader), self._transport.addresses(connected=True)
+        for through in sorted(connected, key=lambda address: address != leader):
             try:
                 await self._transport.join(through, self._member.address, self._raft.id)
                 break
@@ -179,6 +179,7 @@ class GroupChanges:
         if raft_id or any(member.node_id == answered for member in self._raft.conf.members):
             # This may end without a change, so check first that we lead. A new member's change fails if we do not.
             await self._check_leading()
+        await self._refuse_clone(answered, address)
         async with self._turn:
             known = self._known(raft_id) if raft_id else None
             if known is not None:
@@ -197,6 +198,16 @@ class GroupChanges:
                 self._joined.set()
                 _log.info("a manager joins", node_id=answered, address=address)
         return RaftJoinResponse(raft_id=raft_id, members=self._raft.conf.members)
+
+    async def _refuse_clone(self, node_id: str, address: str) -> None:
+        """Raises AlreadyExists if another process takes part as this node, at the address that the group has."""
+        for member in [member for member in self._raft.conf.members if member.node_id == node_id]:
+            if member.address == address or not self._quorum.takes_part(member.raft_id):
+                continue
+            # One machine may answer at both addresses: then it advertises the new one at the old one, too.
+            there = await self._transport.ask(member.address)
+            if there is not None and there.node_id == node_id and there.address not in ("", address):
+                raise AlreadyExists(f"node {node_id} is running at {member.address}: {address} has a copy of its disk")
 
     async def remove(self, node_id: str) -> None:
         """Take a node out. Raises MembershipRefused when the rest would have no quorum, NotLeader, NoQuorum."""

@@ -22,6 +22,7 @@ import structlog
 from flota.base.background import TaskGroup, essential
 from flota.manager.raft import bootstrap, core, membership
 from flota.manager.raft.core import Config, Raft, Ready, Role
+from flota.manager.raft.finder import Finder
 from flota.manager.raft.incoming_snapshot import IncomingSnapshot
 from flota.manager.raft.interface import (
     MembershipRefused,
@@ -89,6 +90,7 @@ class RaftNode:
         self.keys, self.renew_keys = storage.keys, self._snapshots.renew_keys
         self._sender = Sender(transport, self._snapshots.send, raft.probes)
         self.quorum = QuorumWatch(raft, transport, self._disk, config)
+        self.finder = Finder(raft, transport, self.quorum)
         self.changes = GroupChanges(
             raft,
             member,
@@ -212,6 +214,7 @@ class RaftNode:
                 group.create_task(self._tick())
                 group.create_task(self._loop())
                 group.create_task(self.changes.run())
+                group.create_task(self.finder.run())
         except Exception:
             # It leads no longer, whatever its core says.
             self._stopping = True
@@ -453,6 +456,7 @@ class RaftNode:
         if self._senders.get(member.raft_id) != member:
             self._senders[member.raft_id] = member
             self._set_peers()
+        self.finder.introduced(member)
         # By now its answers come through.
         self._ask_others()
 

@@ -27,6 +27,7 @@ from flota.v1.raft_pb2 import (
     Member,
     RaftBatch,
     RaftCheckRequest,
+    RaftCheckResponse,
     RaftJoinRequest,
     RaftJoinResponse,
     RaftMessage,
@@ -45,6 +46,8 @@ _KEEPALIVE = 0.2
 _CONNECT = 2.0
 # Seconds for calling back a joining manager; SwarmKit's value.
 _CALL_BACK = 5.0
+# Seconds for an address at which no manager may be any longer.
+_ASK = 1.5
 _CALL = 10.0
 _SNAPSHOT_TIMEOUT = 600.0
 
@@ -148,9 +151,12 @@ class RaftTransport:
 
     def __init__(self, node_id: str, channel_for: ChannelFor, random: Random | None = None) -> None:
         self._channel_for, self._random = channel_for, random or Random()
-        self.servicer = TransportServicer(node_id)
+        self.servicer = TransportServicer(node_id, lambda: self.addresses(connected=True))
         self._own: Receiver | None = None
         self._peers: dict[int, _Peer] = {}
+        # As the configuration has them; and where some were found instead (finder.py), until that changes.
+        self._members: dict[int, Member] = {}
+        self._found: dict[int, str] = {}
         self._tasks: TaskGroup | None = None
 
     def attach(self, receiver: Receiver) -> None:
@@ -177,6 +183,34 @@ class RaftTransport:
         own = self._own
         assert own is not None
         wanted = {member.raft_id: member for member in members if member.raft_id != own.raft.id and member.address}
+        self._found = {id: address for id, address in self._found.items() if wanted.get(id) == self._members[id]}
+        self._members = {
+            id: Member(raft_id=id, node_id=member.node_id, address=member.address) for id, member in wanted.items()
+        }
+        self._connect()
+
+    def redirect(self, raft_id: int, address: str) -> None:
+        """Reach a member at this address, until the configuration has another one for it."""
+        if raft_id in self._members:
+            self._found[raft_id] = address
+            self._connect()
+
+    def address_of(self, raft_id: int) -> str:
+        """Where messages for this member go; empty for one that is no peer."""
+        peer = self._peers.get(raft_id)
+        return peer.member.address if peer is not None else ""
+
+    def addresses(self, connected: bool = False) -> list[str]:
+        """Where messages go; with `connected`, only where a manager answers."""
+        return [peer.member.address for peer in self._peers.values() if peer.connected or not connected]
+
+    def _connect(self) -> None:
+        own = self._own
+        assert own is not None
+        wanted = {
+            id: Member(raft_id=id, node_id=member.node_id, address=self._found.get(id, member.address))
+            for id, member in self._members.items()
+        }
         for raft_id, peer in list(self._peers.items()):
             member = wanted.get(raft_id)
             if member is None or member.address != peer.member.address:
@@ -245,6 +279,10 @@ class RaftTransport:
             ) from None
         return answer.node_id
 
+    async def ask(self, address: str) -> RaftCheckResponse | None:
+        """What the manager at `address` says of itself; None when none of this swarm answers soon."""
+        return await who_answers(self._channel_for(address))
+
     async def join(self, through: str, address: str, raft_id: int = 0) -> RaftJoinResponse:
         """Ask the manager at `through` for membership. Raises a FlotaError."""
         request = RaftJoinRequest(address=address, raft_id=raft_id, feature_level=LEVEL)
@@ -253,6 +291,15 @@ class RaftTransport:
                 return await RaftMembershipStub(channel).Join(request, timeout=_CALL)
         except grpc.aio.AioRpcError as error:
             raise error_from(error) from None
+
+
+async def who_answers(channel: grpc.aio.Channel) -> RaftCheckResponse | None:
+    """What the manager at the other end says of itself; None when none answers soon. Closes the channel."""
+    try:
+        async with channel:
+            return await RaftTransportStub(channel).Check(RaftCheckRequest(), timeout=_ASK)
+    except grpc.aio.AioRpcError:
+        return None
 
 
 async def _chunks(message: RaftMessage, pieces: AsyncIterator[bytes]) -> AsyncIterator[SnapshotChunk]:

@@ -6,7 +6,7 @@ Added to the server before there is a member: one that joins must answer `Check`
 import asyncio
 import time
 import zlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -65,8 +65,9 @@ class Receiver(Protocol):
 class TransportServicer(RaftTransportServicer):
     """See the module's docstring."""
 
-    def __init__(self, node_id: str) -> None:
+    def __init__(self, node_id: str, other_addresses: Callable[[], Iterable[str]] = tuple) -> None:
         self._node_id = node_id
+        self._other_addresses = other_addresses
         self.receiver: Receiver | None = None
         self._begun = asyncio.Event()
         # When each member last sent something while it took part, and why others do not take part.
@@ -159,7 +160,8 @@ class TransportServicer(RaftTransportServicer):
 
     async def Check(self, request: RaftCheckRequest, context: Any) -> RaftCheckResponse:
         """Confirm that this node's Raft service answers here."""
-        return RaftCheckResponse(node_id=self._node_id)
+        address = self.receiver.member.address if self.receiver is not None else ""
+        return RaftCheckResponse(node_id=self._node_id, address=address, other_addresses=self._other_addresses())
 
 
 def _check_sender(receiver: Receiver, messages: Iterable[RaftMessage], introduced: str = "", sender: int = 0) -> None:

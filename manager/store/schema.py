@@ -166,6 +166,7 @@ KINDS: dict[str, Kind] = {
                 "raft_id": _member,
                 "changes_role": _is_to_change_role,
                 "address": _node_addresses,
+                "hostname": lambda node: (node.description.hostname,) if node.description.hostname else (),
                 "tunnel_key": _tunnel_keys,
                 "volume": lambda node: {volume.name for volume in node.description.volumes},
             },

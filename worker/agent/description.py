@@ -110,6 +110,7 @@ def describe(
         engine=EngineDescription(version=_VERSION, labels=dict(config.engine_labels)),
         tls_info=_tls_info(identity) if identity is not None else None,
         data_path_address=config.data_path_address,
+        boot_id=config.boot_id,
         volumes=volumes,
         tunnel_keys=tunnel_keys,
         wireguard=wireguard,

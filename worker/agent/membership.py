@@ -23,6 +23,7 @@ from flota.base.background import cancel
 from flota.base.notifier import Notifier
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import (
+    AlreadyExists,
     DeadlineExceeded,
     FailedPrecondition,
     FlotaError,
@@ -387,6 +388,10 @@ class Membership:
             self._resume = ""
         if isinstance(error, NotFound | PermissionDenied):
             self._refuse(error)
+        if isinstance(error, AlreadyExists):
+            # Another try would succeed as soon as the original restarts. The daemon takes this machine out.
+            self._left.set()
+            self._words.publish(SessionMessage(clone_reason=str(error)))
         wait = self._managers.failed(address)
         return max(wait, _LONG_WAIT) if isinstance(error, ResourceExhausted) else wait
 

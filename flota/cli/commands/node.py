@@ -14,6 +14,7 @@ _LAZY = {
     "promote": Lazy("flota.cli.commands.node_update", "promote", "Make nodes managers"),
     "demote": Lazy("flota.cli.commands.node_update", "demote", "Make nodes workers"),
     "handover": Lazy("flota.cli.commands.node_handover", "handover", "Move this node's tasks away before a shutdown"),
+    "replace": Lazy("flota.cli.commands.node_replace", "replace", "Give a lost node's place and labels to another"),
     "rm": Lazy("flota.cli.commands.node_rm", "rm", "Remove nodes from the swarm"),
 }
 

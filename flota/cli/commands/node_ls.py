@@ -75,6 +75,11 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
         print_rows((*_COLUMNS, _FLOATING), rows, form, quiet, _MORE)
     else:
         print_rows(_COLUMNS, rows, form, quiet, _MORE | floating)
+    if form in (None, "", "table") and not quiet:
+        from flota.cli.doctor.addresses import clones, namesakes
+
+        for finding in (*clones(nodes), *namesakes(nodes)):
+            session.warn(f"{finding.what}; {finding.advice}")
 
 
 def _row(node: Node, own_id: str, cluster: Cluster) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import click
 
 from flota.cli import completion
@@ -9,6 +11,7 @@ from flota.cli.batch import remove_each
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.client import lookup
+from flota.client.errors import Missing
 
 
 @click.command(cls=Command, examples=["flota node rm w3", "flota node rm --force w3"])
@@ -17,17 +20,27 @@ from flota.client import lookup
 @talks
 async def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
     """Remove nodes that are down; their certificates are refused from then on."""
-    from flota.v1.control_pb2 import RemoveNodeRequest
+    from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
 
     async def remove(wanted: str) -> None:
-        found = await lookup.node(session, wanted)
+        try:
+            found = await lookup.node(session, wanted)
+        except Missing:
+            # Scripts remove a machine's former node after it has joined again, and has taken its place.
+            others = (await session.control.ListNodes(ListNodesRequest())).nodes
+            if wanted and any(node.replaced_node_id == wanted for node in others):
+                return
+            raise
         await session.control.RemoveNode(RemoveNodeRequest(node_id=found.id, force=force))
-        if names := await _homes_on(session, found.id):
-            session.warn(
-                f"volume {', '.join(names)} stays on {wanted}; `flota service ps` shows which tasks wait for it"
-            )
+        await warn_of_homes(session, found.id, wanted)
 
     await remove_each(session, nodes, remove)
+
+
+async def warn_of_homes(session: Session, node_id: str, name: str, taken_over: Collection[str] = ()) -> None:
+    """Name the volumes that stay on a node that was removed."""
+    if names := [volume for volume in await _homes_on(session, node_id) if volume not in taken_over]:
+        session.warn(f"volume {', '.join(names)} stays on {name}; `flota service ps` shows which tasks wait for it")
 
 
 async def _homes_on(session: Session, node_id: str) -> list[str]:

@@ -20,6 +20,7 @@ _TOO_LONG = 4096
         "flota swarm join --token SWMTKN-1-… 192.168.1.10:2377",
         "flota swarm join --token-file token 192.168.1.10:2377",
         "ssh manager1 flota swarm join-token -q worker | flota swarm join --token-file - manager1",
+        "flota swarm join 192.168.1.50",
     ],
 )
 @address_options
@@ -47,15 +48,20 @@ async def join(
     listen_addr: str | None,
     data_path_addr: str | None,
 ) -> None:
-    """Join this node to a swarm. MANAGER is the address of one of its managers; several are tried in turn."""
+    """Join this node to a swarm. MANAGER is the address or DNS name of a manager; several are tried in turn.
+
+    On a node of that swarm no token is needed: it learns where the managers are now, or takes the addresses given here,
+    and keeps its id, role, labels, volumes and containers.
+    """
     from flota.specs.docker_api.responses import role
     from flota.v1.local_pb2 import JoinRequest
     from flota.v1.types_pb2 import NodeAvailability
 
     session.require_one_node()
+    is_member = token is None and token_file is None and await _is_member(session)
     answer = await session.local.Join(
         JoinRequest(
-            token=_token(token, token_file),
+            token="" if is_member else _token(token, token_file),
             addresses=[checked_address("MANAGER", manager, add_port=True) for manager in managers],
             advertise_address=checked_address("--advertise-addr", advertise_addr),
             listen_address=checked_address("--listen-addr", listen_addr, add_port=True),
@@ -69,8 +75,22 @@ async def join(
         from flota.cli.output.objects import print_object
 
         print_object({"NodeID": answer.node_id, "Role": role(answer.role)}, form)
+    elif answer.was_member:
+        click.echo(f"This node is still {role(answer.role)} {answer.node_id} of its swarm, and has the new addresses.")
     else:
         click.echo(f"This node joined a swarm as a {role(answer.role)}.")
+        if answer.replaced_node_id:
+            click.echo(f"It takes the place and labels of node {answer.replaced_node_id}, which this machine was.")
+
+
+async def _is_member(session: Session) -> bool:
+    import grpc
+
+    try:
+        info = await session.info()
+    except grpc.aio.AioRpcError:
+        return False
+    return bool(info.node_id or info.is_clone)
 
 
 def _token(given: str | None, file: str | None) -> str:

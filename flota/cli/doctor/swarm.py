@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from flota.cli.doctor.addresses import clones, left_behind, namesakes, own_address
 from flota.cli.doctor.backups import backup_findings
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.managers import stuck_managers
@@ -47,7 +48,11 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
         yield ok("daemon", f"version {info.version}, {info.runtime} {info.runtime_version}".rstrip())
     if info.metrics_addresses and all(only_here(address) for address in info.metrics_addresses):
         yield ok("metrics", f"for this machine only; for Prometheus elsewhere: {OPEN_METRICS}")
+    yield from own_address(info)
     match info.state:
+        case InfoResponse.STATE_ERROR if info.is_clone:
+            cause, _, remedy = info.error.rpartition("): ")
+            yield failure("swarm", f"{cause})", remedy)
         case InfoResponse.STATE_ACTIVE if info.error:
             yield failure("swarm", info.error, "flota service logs and journalctl -u flota say more")
         case InfoResponse.STATE_ACTIVE:
@@ -95,7 +100,9 @@ async def managers_reached(addresses: Iterable[str]) -> list[Finding]:
         except (OSError, TimeoutError, ValueError) as error:
             why = getattr(error, "strerror", None) or "no answer"
             return failure(
-                "managers", f"{address} cannot be reached: {why}", "does it run? Is 2377/tcp open between you?"
+                "managers",
+                f"{address} cannot be reached: {why}",
+                "does it run? Is 2377/tcp open between you? If it has a new address: flota swarm join NEW_ADDRESS",
             )
         writer.close()
         with suppress(OSError):
@@ -119,6 +126,9 @@ async def cluster(session: Session) -> list[Finding]:
     return [
         *nodes_found(nodes),
         *await stuck_managers(session, nodes),
+        *left_behind(await session.info(), nodes),
+        *clones(nodes),
+        *namesakes(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
         *(await route_findings(session, nodes) if any(map(asks_for_routes, services)) else ()),
         *silent_ports(nodes, tasks),

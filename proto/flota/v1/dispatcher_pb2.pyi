@@ -75,6 +75,8 @@ class SessionMessage(_message.Message):
     SUCCEEDS_TO_FLOATING_ADDRESSES_FIELD_NUMBER: _builtins.int
     REGISTRY_MIRRORS_FIELD_NUMBER: _builtins.int
     INSECURE_REGISTRIES_FIELD_NUMBER: _builtins.int
+    NAMESAKES_FIELD_NUMBER: _builtins.int
+    CLONE_REASON_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
     """PEM of the root(s) to trust."""
@@ -82,6 +84,8 @@ class SessionMessage(_message.Message):
     """This manager takes Reports. (One between it and the worker may still answer UNIMPLEMENTED.)"""
     succeeds_to_floating_addresses: _builtins.bool
     """The worker calls RenewAddresses also when it holds none: it may be given one while it has no session."""
+    clone_reason: _builtins.str
+    """Only from a worker to its daemon, and then alone: why the managers have refused this machine as a clone."""
     @_builtins.property
     def node(self) -> _objects_pb2.Node:
         """The worker's own node object: its wanted role and availability."""
@@ -102,6 +106,10 @@ class SessionMessage(_message.Message):
     def insecure_registries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in ClusterSpec."""
 
+    @_builtins.property
+    def namesakes(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]:
+        """For a node that has just joined: other nodes with its hostname, and the addresses (no port) that managers saw them at."""
+
     def __init__(
         self,
         *,
@@ -114,10 +122,12 @@ class SessionMessage(_message.Message):
         succeeds_to_floating_addresses: _builtins.bool = ...,
         registry_mirrors: _abc.Iterable[_builtins.str] | None = ...,
         insecure_registries: _abc.Iterable[_builtins.str] | None = ...,
+        namesakes: _abc.Iterable[_types_pb2.Peer] | None = ...,
+        clone_reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "managers", b"managers", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1071,3 +1081,33 @@ class ReportRequestsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReportRequestsResponse: _TypeAlias = ReportRequestsResponse  # noqa: Y015
+
+@_typing.final
+class ReportCloneRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCloneRequest: _TypeAlias = ReportCloneRequest  # noqa: Y015
+
+@_typing.final
+class ReportCloneResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportCloneResponse: _TypeAlias = ReportCloneResponse  # noqa: Y015

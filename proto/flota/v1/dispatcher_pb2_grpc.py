@@ -267,6 +267,11 @@ class DispatcherStub:
                 request_serializer=flota_dot_v1_dot_images__pb2.GetImageAccessRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_images__pb2.GetImageAccessResponse.FromString,
                 _registered_method=True)
+        self.ReportClone = channel.unary_unary(
+                '/flota.v1.Dispatcher/ReportClone',
+                request_serializer=flota_dot_v1_dot_dispatcher__pb2.ReportCloneRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_dispatcher__pb2.ReportCloneResponse.FromString,
+                _registered_method=True)
 
 
 class DispatcherServicer:
@@ -289,7 +294,7 @@ class DispatcherServicer:
 
     def Session(self, request, context):
         """Registers the caller; the stream lives as long as the session. When it breaks, the node is DISCONNECTED at once,
-        and DOWN when its heartbeats have run out.
+        and DOWN when its heartbeats have run out. ALREADY_EXISTS: another machine is this node, and the caller is its clone.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -390,6 +395,13 @@ class DispatcherServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReportClone(self, request, context):
+        """From the daemon of a machine that was refused as a clone of the calling node, every few seconds while it stays one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DispatcherServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -472,6 +484,11 @@ def add_DispatcherServicer_to_server(servicer, server):
                     servicer.GetImageAccess,
                     request_deserializer=flota_dot_v1_dot_images__pb2.GetImageAccessRequest.FromString,
                     response_serializer=flota_dot_v1_dot_images__pb2.GetImageAccessResponse.SerializeToString,
+            ),
+            'ReportClone': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportClone,
+                    request_deserializer=flota_dot_v1_dot_dispatcher__pb2.ReportCloneRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_dispatcher__pb2.ReportCloneResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -906,6 +923,33 @@ class Dispatcher:
             '/flota.v1.Dispatcher/GetImageAccess',
             flota_dot_v1_dot_images__pb2.GetImageAccessRequest.SerializeToString,
             flota_dot_v1_dot_images__pb2.GetImageAccessResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportClone(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Dispatcher/ReportClone',
+            flota_dot_v1_dot_dispatcher__pb2.ReportCloneRequest.SerializeToString,
+            flota_dot_v1_dot_dispatcher__pb2.ReportCloneResponse.FromString,
             options,
             channel_credentials,
             insecure,

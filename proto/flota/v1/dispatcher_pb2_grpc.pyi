@@ -112,7 +112,7 @@ class DispatcherStub:
     """A node that was silent for the time of three heartbeats is DOWN, unless it was heard of since in another way."""
     Session: _grpc.UnaryStreamMultiCallable[_dispatcher_pb2.SessionRequest, _dispatcher_pb2.SessionMessage]
     """Registers the caller; the stream lives as long as the session. When it breaks, the node is DISCONNECTED at once,
-    and DOWN when its heartbeats have run out.
+    and DOWN when its heartbeats have run out. ALREADY_EXISTS: another machine is this node, and the caller is its clone.
     """
     EndSession: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.EndSessionRequest, _dispatcher_pb2.EndSessionResponse]
     """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
@@ -149,6 +149,8 @@ class DispatcherStub:
     """Which of its images a node must not remove."""
     GetImageAccess: _grpc.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]
     """Whether a node that asks the caller for an image may have it."""
+    ReportClone: _grpc.UnaryUnaryMultiCallable[_dispatcher_pb2.ReportCloneRequest, _dispatcher_pb2.ReportCloneResponse]
+    """From the daemon of a machine that was refused as a clone of the calling node, every few seconds while it stays one."""
 
 @_typing.type_check_only
 class DispatcherAsyncStub(DispatcherStub):
@@ -161,7 +163,7 @@ class DispatcherAsyncStub(DispatcherStub):
     """A node that was silent for the time of three heartbeats is DOWN, unless it was heard of since in another way."""
     Session: _aio.UnaryStreamMultiCallable[_dispatcher_pb2.SessionRequest, _dispatcher_pb2.SessionMessage]  # type: ignore[assignment]
     """Registers the caller; the stream lives as long as the session. When it breaks, the node is DISCONNECTED at once,
-    and DOWN when its heartbeats have run out.
+    and DOWN when its heartbeats have run out. ALREADY_EXISTS: another machine is this node, and the caller is its clone.
     """
     EndSession: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.EndSessionRequest, _dispatcher_pb2.EndSessionResponse]  # type: ignore[assignment]
     """The node says goodbye: it is DOWN at once and its tasks go elsewhere. For a node that leaves or stops its tasks;
@@ -198,6 +200,8 @@ class DispatcherAsyncStub(DispatcherStub):
     """Which of its images a node must not remove."""
     GetImageAccess: _aio.UnaryUnaryMultiCallable[_images_pb2.GetImageAccessRequest, _images_pb2.GetImageAccessResponse]  # type: ignore[assignment]
     """Whether a node that asks the caller for an image may have it."""
+    ReportClone: _aio.UnaryUnaryMultiCallable[_dispatcher_pb2.ReportCloneRequest, _dispatcher_pb2.ReportCloneResponse]  # type: ignore[assignment]
+    """From the daemon of a machine that was refused as a clone of the calling node, every few seconds while it stays one."""
 
 class DispatcherServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -225,7 +229,7 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_dispatcher_pb2.SessionMessage], _abc.AsyncIterator[_dispatcher_pb2.SessionMessage]]:
         """Registers the caller; the stream lives as long as the session. When it breaks, the node is DISCONNECTED at once,
-        and DOWN when its heartbeats have run out.
+        and DOWN when its heartbeats have run out. ALREADY_EXISTS: another machine is this node, and the caller is its clone.
         """
 
     @_abc_1.abstractmethod
@@ -340,5 +344,13 @@ class DispatcherServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_images_pb2.GetImageAccessResponse, _abc.Awaitable[_images_pb2.GetImageAccessResponse]]:
         """Whether a node that asks the caller for an image may have it."""
+
+    @_abc_1.abstractmethod
+    def ReportClone(
+        self,
+        request: _dispatcher_pb2.ReportCloneRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dispatcher_pb2.ReportCloneResponse, _abc.Awaitable[_dispatcher_pb2.ReportCloneResponse]]:
+        """From the daemon of a machine that was refused as a clone of the calling node, every few seconds while it stays one."""
 
 def add_DispatcherServicer_to_server(servicer: DispatcherServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

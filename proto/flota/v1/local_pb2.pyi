@@ -161,11 +161,17 @@ class JoinResponse(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ROLE_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
+    WAS_MEMBER_FIELD_NUMBER: _builtins.int
+    REPLACED_NODE_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
+    was_member: _builtins.bool
+    """It was a member of this swarm before, and is the same node."""
+    replaced_node_id: _builtins.str
+    """As in Node."""
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For users: networks that collide with this node's addresses and routes, each with the remedy."""
+        """For users: networks that collide with this node's addresses and routes, nodes with its hostname; each with the remedy."""
 
     def __init__(
         self,
@@ -173,10 +179,12 @@ class JoinResponse(_message.Message):
         node_id: _builtins.str = ...,
         role: _types_pb2.NodeRole.ValueType = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
+        was_member: _builtins.bool = ...,
+        replaced_node_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "role", b"role", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "replaced_node_id", b"replaced_node_id", "role", b"role", "warnings", b"warnings", "was_member", b"was_member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -384,6 +392,28 @@ class InfoResponse(_message.Message):
     """Waits for its unlock key."""
     STATE_ERROR: InfoResponse.State.ValueType  # 4
 
+    @_typing.final
+    class AddressFault(_message.Message):
+        """Something that keeps other nodes from reaching this one, and what to do about it."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        CAUSE_FIELD_NUMBER: _builtins.int
+        REMEDY_FIELD_NUMBER: _builtins.int
+        cause: _builtins.str
+        remedy: _builtins.str
+        def __init__(
+            self,
+            *,
+            cause: _builtins.str = ...,
+            remedy: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "remedy", b"remedy"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     STATE_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -400,6 +430,10 @@ class InfoResponse(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     METRICS_ADDRESSES_FIELD_NUMBER: _builtins.int
     DOCKER_ADDRESS_FIELD_NUMBER: _builtins.int
+    ADDRESS_FAULTS_FIELD_NUMBER: _builtins.int
+    IS_CLONE_FIELD_NUMBER: _builtins.int
+    FORMER_ADDRESS_FIELD_NUMBER: _builtins.int
+    MOVED_AT_FIELD_NUMBER: _builtins.int
     state: Global___InfoResponse.State.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -416,6 +450,11 @@ class InfoResponse(_message.Message):
     images: _builtins.int
     docker_address: _builtins.str
     """host:port of Docker's API for users' certificates; empty: it is not served here."""
+    is_clone: _builtins.bool
+    """This machine runs a copy of another node's disk, and takes no part; `error` says more."""
+    former_address: _builtins.str
+    """As in NodeRecord; empty for a node that is called by a DNS name."""
+    moved_at: _builtins.int
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]: ...
     @_builtins.property
@@ -424,6 +463,8 @@ class InfoResponse(_message.Message):
     def metrics_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """host:port of each process's /metrics."""
 
+    @_builtins.property
+    def address_faults(self) -> _containers.RepeatedCompositeFieldContainer[Global___InfoResponse.AddressFault]: ...
     def __init__(
         self,
         *,
@@ -443,10 +484,14 @@ class InfoResponse(_message.Message):
         images: _builtins.int = ...,
         metrics_addresses: _abc.Iterable[_builtins.str] | None = ...,
         docker_address: _builtins.str = ...,
+        address_faults: _abc.Iterable[Global___InfoResponse.AddressFault] | None = ...,
+        is_clone: _builtins.bool = ...,
+        former_address: _builtins.str = ...,
+        moved_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "images", b"images", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "former_address", b"former_address", "images", b"images", "is_clone", b"is_clone", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "moved_at", b"moved_at", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -164,6 +164,7 @@ class NodeDescription(_message.Message):
     PREFETCHES_IMAGES_FIELD_NUMBER: _builtins.int
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     RENUMBERS_NETWORKS_FIELD_NUMBER: _builtins.int
+    BOOT_ID_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -179,6 +180,8 @@ class NodeDescription(_message.Message):
     """Its worker answers Agent.PrefetchImages."""
     renumbers_networks: _builtins.bool
     """Its worker follows Network.retired."""
+    boot_id: _builtins.str
+    """Random, and new whenever its machine boots: two machines with one disk differ in it. Empty = an older worker."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -244,10 +247,11 @@ class NodeDescription(_message.Message):
         prefetches_images: _builtins.bool = ...,
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
         renumbers_networks: _builtins.bool = ...,
+        boot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -502,11 +506,15 @@ class Node(_message.Message):
     ROLE_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
     ARRIVAL_HANDLED_FIELD_NUMBER: _builtins.int
+    REPLACED_NODE_ID_FIELD_NUMBER: _builtins.int
+    CLONES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     """The role it has; follows spec.desired_role."""
     arrival_handled: _builtins.bool
     """Since it came (back), services with the policy on-join have been asked to move tasks there."""
+    replaced_node_id: _builtins.str
+    """The node of the same hostname and address whose place and labels it took when it joined."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -523,6 +531,10 @@ class Node(_message.Message):
     def usage(self) -> Global___NodeUsage:
         """Filled in by the leader when it answers; never stored."""
 
+    @_builtins.property
+    def clones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Addresses of machines that run a copy of its disk, and were refused. Filled in by the leader when it answers; never stored."""
+
     def __init__(
         self,
         *,
@@ -536,10 +548,12 @@ class Node(_message.Message):
         role: _types_pb2.NodeRole.ValueType = ...,
         usage: Global___NodeUsage | None = ...,
         arrival_handled: _builtins.bool = ...,
+        replaced_node_id: _builtins.str = ...,
+        clones: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager_status", b"manager_status", "meta", b"meta", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "description", b"description", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

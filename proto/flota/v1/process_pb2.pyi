@@ -177,6 +177,7 @@ class WorkerConfig(_message.Message):
     IMAGE_DISK_LOW_FIELD_NUMBER: _builtins.int
     JOIN_ADDRESSES_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    BOOT_ID_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     identity_directory: _builtins.str
@@ -197,6 +198,8 @@ class WorkerConfig(_message.Message):
     image_disk_high: _builtins.int
     """Per cent of the images' disk that are full before unused images go, and when that ends; 0 = never."""
     image_disk_low: _builtins.int
+    boot_id: _builtins.str
+    """As in NodeDescription."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Managers, host:port, to begin with."""
@@ -239,10 +242,11 @@ class WorkerConfig(_message.Message):
         image_disk_low: _builtins.int = ...,
         join_addresses: _abc.Iterable[_builtins.str] | None = ...,
         users: Global___SubordinateIds | None = ...,
+        boot_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cgroup_parent", b"cgroup_parent", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "managers", b"managers", "metrics_address", b"metrics_address", "node_id", b"node_id", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "managers", b"managers", "metrics_address", b"metrics_address", "node_id", b"node_id", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -290,6 +294,12 @@ class NodeRecord(_message.Message):
     MANAGERS_FIELD_NUMBER: _builtins.int
     ADVERTISE_INTERFACE_FIELD_NUMBER: _builtins.int
     JOIN_ADDRESSES_FIELD_NUMBER: _builtins.int
+    ADVERTISE_NAME_FIELD_NUMBER: _builtins.int
+    DATA_PATH_INTERFACE_FIELD_NUMBER: _builtins.int
+    LISTEN_INTERFACE_FIELD_NUMBER: _builtins.int
+    CLONE_REASON_FIELD_NUMBER: _builtins.int
+    FORMER_ADDRESS_FIELD_NUMBER: _builtins.int
+    MOVED_AT_FIELD_NUMBER: _builtins.int
     listen_address: _builtins.str
     """host:port"""
     advertise_address: _builtins.str
@@ -297,6 +307,16 @@ class NodeRecord(_message.Message):
     data_path_port: _builtins.int
     advertise_interface: _builtins.str
     """The interface that had advertise_address when it was chosen; empty = none had (such as behind a NAT)."""
+    advertise_name: _builtins.str
+    """The DNS name that was given as the advertise address: other nodes call this one by it when it is a manager."""
+    data_path_interface: _builtins.str
+    """As advertise_interface."""
+    listen_interface: _builtins.str
+    clone_reason: _builtins.str
+    """Why this machine is taken for a clone of the node, and takes no part; empty = it is the node."""
+    former_address: _builtins.str
+    """The address (no port) that it advertised before the present one, and until when (Unix seconds)."""
+    moved_at: _builtins.int
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]:
         """The cluster's managers, as last heard of."""
@@ -315,10 +335,16 @@ class NodeRecord(_message.Message):
         managers: _abc.Iterable[_types_pb2.Peer] | None = ...,
         advertise_interface: _builtins.str = ...,
         join_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        advertise_name: _builtins.str = ...,
+        data_path_interface: _builtins.str = ...,
+        listen_interface: _builtins.str = ...,
+        clone_reason: _builtins.str = ...,
+        former_address: _builtins.str = ...,
+        moved_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "advertise_interface", b"advertise_interface", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "managers", b"managers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "advertise_interface", b"advertise_interface", "advertise_name", b"advertise_name", "clone_reason", b"clone_reason", "data_path_address", b"data_path_address", "data_path_interface", b"data_path_interface", "data_path_port", b"data_path_port", "former_address", b"former_address", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "listen_interface", b"listen_interface", "managers", b"managers", "moved_at", b"moved_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -512,15 +512,25 @@ class RaftCheckResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    OTHER_ADDRESSES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
+    address: _builtins.str
+    """host:port that it advertises; empty while it starts, and from older releases."""
+    @_builtins.property
+    def other_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Where it reaches other managers now: for a caller that has lost them."""
+
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
+        address: _builtins.str = ...,
+        other_addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "other_addresses", b"other_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ import pytest
 from flota.node import addresses
 from flota.node.addresses import Interface
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
+from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import NodeRecord
 
 LO = Interface("lo", "loopback", ("127.0.0.1", "::1"))
@@ -192,3 +193,76 @@ async def test_the_interface_of_an_address_is_remembered() -> None:
     assert await addresses.interface_with("198.51.100.7:2377", having(LO, ETH0, ETH1)) == "eth1"
     assert await addresses.interface_with("[2001:db8::7]:2377", having(LO, ETH0, ETH1)) == "eth1"
     assert await addresses.interface_with("203.0.113.1:2377", having(LO, ETH0, ETH1)) == ""
+
+
+def record_at(host: str, **more: str) -> NodeRecord:
+    fields = {"advertise_address": f"{host}:2377", "listen_address": "0.0.0.0:2377", "data_path_address": host}
+    return NodeRecord(**(fields | {"advertise_interface": "eth0", "data_path_interface": "eth0"} | more))
+
+
+async def test_an_address_of_the_other_family_is_no_new_lease() -> None:
+    record, there = record_at("192.0.2.2"), having(Interface("eth0", "", ("2001:db8::7",)))
+    assert not await addresses.followed(record, there)
+    assert await addresses.missing(record, there) == {"192.0.2.2": ("--advertise-addr", "eth0")}
+
+
+async def test_of_several_new_addresses_the_one_toward_the_managers_is_taken() -> None:
+    record = record_at("192.0.2.2")
+    assert await addresses.followed(record, having(Interface("eth0", "", ("192.0.2.9", "127.0.0.1"))), ["127.0.0.1:1"])
+    assert record == record_at("127.0.0.1")
+
+
+async def test_a_data_path_on_another_interface_is_followed_alone() -> None:
+    record = record_at("192.0.2.2", data_path_address="198.51.100.1", data_path_interface="eth1")
+    assert await addresses.followed(record, having(ETH0, ETH1))
+    assert (record.advertise_address, record.data_path_address) == ("192.0.2.2:2377", "198.51.100.7")
+
+
+def test_a_floating_address_is_none_of_the_machines() -> None:
+    own, floating = (
+        {"local": "192.0.2.2", "prefixlen": 32},
+        {"local": "192.0.2.80", "prefixlen": 32, "deprecated": True},
+    )
+    assert addresses._interface({"ifname": "eth0", "addr_info": [floating, own]}) == ETH0
+
+
+@pytest.fixture
+def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
+    names: dict[str, list[str]] = {}
+
+    async def look_up(name: str) -> list[str]:
+        return names.get(name, [])
+
+    monkeypatch.setattr(addresses, "_look_up", look_up)
+    return names
+
+
+@pytest.mark.parametrize(
+    ("named", "host", "interface"),
+    [
+        (["192.0.2.1", "192.0.2.2"], "192.0.2.2", "eth0"),
+        (["127.0.1.1"], "192.0.2.2", "eth0"),
+        (["203.0.113.5"], "203.0.113.5", ""),
+    ],
+)
+async def test_a_dns_name_is_advertised(dns: dict[str, list[str]], named: list[str], host: str, interface: str) -> None:
+    dns["m1.example"] = named
+    record = await addresses.new_record(InitRequest(advertise_address="m1.example:99"), interfaces=having(LO, ETH0))
+    assert (addresses.advertised(record), record.advertise_address) == ("m1.example:99", f"{host}:99")
+    assert (record.data_path_address, record.advertise_interface) == (host, interface)
+    # It is followed only where no interface can be.
+    dns["m1.example"] = ["203.0.113.6"]
+    await addresses.followed(record, having(LO, ETH0))
+    assert record.data_path_address == (host if interface else "203.0.113.6")
+
+
+async def test_a_name_that_does_not_resolve_is_refused(dns: dict[str, list[str]]) -> None:
+    with pytest.raises(InvalidArgument, match=r"a DNS name that resolves or an interface .* up: eth0"):
+        await addresses.new_record(InitRequest(advertise_address="eht0"), interfaces=having(ETH0))
+
+
+async def test_a_member_that_is_given_a_nats_address_no_longer_follows_its_interface() -> None:
+    record = record_at("192.0.2.2", listen_address="192.0.2.2:2377", listen_interface="eth0")
+    await addresses.change(record, InitRequest(advertise_address="203.0.113.5"), interfaces=having(ETH0))
+    assert addresses.hosts(record) == ["203.0.113.5", "203.0.113.5", "192.0.2.2"]
+    assert await addresses.missing(record, having(ETH0)) == {}

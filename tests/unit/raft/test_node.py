@@ -1,7 +1,9 @@
 """Whole managers over mutual TLS on loopback with real files: elect, replicate, crash, restart, grow, shrink."""
 
 import asyncio
+import copy
 import errno
+import shutil
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -11,6 +13,7 @@ import pytest
 from flota.manager.raft.interface import MembershipRefused, NoQuorum, NotLeader, ProposalDropped, RaftConfig, Stopping
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.storage import Storage
+from flota.rpc.errors import AlreadyExists
 from tests.addresses import free_address
 
 sys.path.insert(0, str(Path(__file__).parent))
@@ -277,6 +280,45 @@ async def test_a_member_that_comes_back_under_another_address_is_found_there(mac
 
     await eventually(known_everywhere)
     assert len(moved.node.members) == 3
+
+
+@pytest.mark.parametrize("swapped", [False, True])
+async def test_members_that_all_have_new_addresses_need_one_address_each(machines: Machines, swapped: bool) -> None:
+    group = await machines.up(3)
+    await group[0].node.propose(b"before")
+    await eventually(lambda: all(len(one.node.raft.conf.voters) == 3 for one in group))
+    await machines.down()
+    before = [machine.address for machine in group]
+    for machine, others in zip(group, [*before[1:], before[0]], strict=True):
+        machine.address = others if swapped else free_address()
+        await machines.start(machine)
+    if not swapped:
+        for machine in group[1:]:
+            machine.node.finder.hint([group[0].address])
+
+    def reach_each_other() -> bool:
+        pairs = [(one.node.transport, other) for one in group for other in group if other is not one]
+        return all(transport.address_of(other.node.raft.id) == other.address for transport, other in pairs)
+
+    await eventually(reach_each_other)
+    await (await machines.leader()).node.propose(b"after")
+    await eventually(lambda: all(machine.state.values == [b"before", b"after"] for machine in group))
+
+
+async def test_the_clone_of_a_member_does_not_get_its_place(machines: Machines, tmp_path: Path) -> None:
+    leader, original, _ = await machines.up(3)
+    clone = copy.copy(original)
+    clone.address, clone.directory = free_address(), shutil.copytree(original.directory, tmp_path / "clone")
+    await clone.start()
+    try:
+        with pytest.raises(AlreadyExists, match="has a copy of its disk"):
+            await clone.node.transport.join(leader.address, clone.address, original.node.raft.id)
+        await leader.node.propose(b"later")
+        await eventually(lambda: original.state.values == [b"later"])
+        assert clone.address not in {member.address for member in leader.node.members}
+        assert clone.state.values == []
+    finally:
+        await clone.crash()
 
 
 async def test_a_sync_that_fails_is_no_promise_and_is_made_good_later(

@@ -1,0 +1,68 @@
+"""`flota node replace`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli import completion
+from flota.cli.failures import CommandFailed
+from flota.cli.groups import Command
+from flota.cli.session import Session, talks
+from flota.client import lookup
+
+if TYPE_CHECKING:
+    from flota.v1.objects_pb2 import Node
+    from flota.v1.specs_pb2 import NodeSpec
+
+
+@click.command(cls=Command, examples=["flota node replace w3", "flota node replace w3 w7"])
+@click.argument("old", shell_complete=completion.nodes)
+@click.argument("new", required=False, shell_complete=completion.nodes)
+@talks
+async def replace(session: Session, old: str, new: str | None) -> None:
+    """Give the labels of the node OLD, which is down, to NEW, and remove OLD.
+
+    Without NEW, OLD is the hostname of both. Volumes are not copied: a task whose volume was on OLD waits, unless NEW
+    has the same hostname and the volume.
+    """
+    from flota.cli.commands.node_rm import warn_of_homes
+    from flota.client.nodes import change
+    from flota.v1.control_pb2 import RemoveNodeRequest
+    from flota.v1.types_pb2 import NodeRole, NodeState
+
+    if new is None:
+        former, node = await _pair(session, old)
+    else:
+        former, node = await lookup.node(session, old), await lookup.node(session, new)
+    if former.id == node.id:
+        raise CommandFailed(f"{old} and {new} are the same node")
+    if former.status.state != NodeState.NODE_STATE_DOWN:
+        raise CommandFailed(f"node {old} is not down: stop its machine first")
+    if NodeRole.NODE_ROLE_MANAGER in (former.role, former.spec.desired_role):
+        raise CommandFailed(f"node {old} is a manager: run flota node demote {former.id} first")
+
+    def inherit(spec: NodeSpec) -> None:
+        spec.annotations.labels.update({**former.spec.annotations.labels, **spec.annotations.labels})
+
+    # In this order, so that the command can be repeated after a failure.
+    await change(session, node.id, inherit)
+    await session.control.RemoveNode(RemoveNodeRequest(node_id=former.id))
+    click.echo(f"Node {node.id} replaces {former.id}.")
+    same = former.description.hostname == node.description.hostname
+    await warn_of_homes(session, former.id, old, [volume.name for volume in node.description.volumes if same])
+
+
+async def _pair(session: Session, hostname: str) -> tuple[Node, Node]:
+    """The older and the newer of two nodes with this hostname. Raises CommandFailed."""
+    from flota.v1.control_pb2 import ListNodesRequest
+
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    same = [node for node in nodes if node.description.hostname == hostname]
+    if len(same) != 2:
+        raise CommandFailed(
+            f"nodes with the hostname {hostname}: {len(same)}, not two. Name both: flota node replace OLD NEW"
+        )
+    former, node = sorted(same, key=lambda one: one.meta.created_at.ToNanoseconds())
+    return former, node

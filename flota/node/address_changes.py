@@ -1,0 +1,173 @@
+"""Follows the machine's addresses while the daemon runs: a new DHCP lease, a renumbered network.
+
+The kernel reports addresses that come and go (rtnetlink(7)). When one of the node's is gone and its successor is
+known (addresses.followed), the record is changed, the worker is configured again in place and the manager restarts.
+Containers are not touched.
+"""
+
+import asyncio
+import ipaddress
+import socket
+import struct
+from contextlib import suppress
+
+import structlog
+
+from flota.node import addresses, clone
+from flota.node.node import Node
+from flota.node.process import ChildFailed
+from flota.v1.local_pb2 import InfoResponse
+from flota.v1.process_pb2 import NodeRecord
+
+_log = structlog.get_logger("node")
+# RTMGRP_IPV4_IFADDR and RTMGRP_IPV6_IFADDR; RTM_DELADDR; length and type of a message.
+_GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
+# Seconds in which a DHCP client has replaced an address, or put the same one back.
+_SETTLE = 0.2
+# Seconds between looks without news from the kernel: while an address is missing, and at DNS records and routes.
+_WHILE_MISSING, _OTHERWISE = 2.0, 30.0
+
+
+class AddressWatch:
+    """`run` it while the node lives."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._news = asyncio.Event()
+        self._is_missing = False
+        # The machine's own address, if no interface has the advertised one (a NAT).
+        self._private = ""
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        loop = asyncio.get_running_loop()
+        with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE) as kernel:
+            kernel.bind((0, _GROUPS))
+            loop.add_reader(kernel, self._read, kernel)
+            try:
+                # The first look finds what has changed since the daemon started.
+                self._news.set()
+                while True:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(_WHILE_MISSING if self._is_missing else _OTHERWISE):
+                            await self._news.wait()
+                    await asyncio.sleep(_SETTLE)
+                    self._news.clear()
+                    await self._look()
+            finally:
+                loop.remove_reader(kernel)
+
+    def _read(self, kernel: socket.socket) -> None:
+        """Floating addresses and containers' interfaces come and go all the time: most messages are no news."""
+        try:
+            message = kernel.recv(1 << 16)
+        except BlockingIOError:
+            return
+        except OSError:
+            # Messages were lost.
+            self._news.set()
+            return
+        record = self._node.record
+        if record is None:
+            return
+        own = {*addresses.hosts(record), self._private} - {"", "0.0.0.0", "::"}
+        is_deleted = _HEADER.unpack_from(message)[1] == _DELETED
+        if self._is_missing or (is_deleted and any(ipaddress.ip_address(one).packed in message for one in own)):
+            self._news.set()
+
+    async def _look(self) -> None:
+        node = self._node
+        if node.record is None:
+            self._is_missing = False
+            return
+        # Without the lock: DNS may take seconds.
+        before, after = NodeRecord(), NodeRecord()
+        before.CopyFrom(node.record)
+        after.CopyFrom(before)
+        changed = await addresses.followed(after, addresses.machine_interfaces, node.other_managers())
+        node.missing_addresses = await addresses.missing(after, addresses.machine_interfaces)
+        private = await self._private_address(after)
+        self._is_missing = bool(node.missing_addresses) or private is None
+        # The worker listens on it.
+        has_other_private = bool(private and self._private) and private != self._private
+        if changed or has_other_private:
+            async with node.lock:
+                if node.record != before:
+                    self._news.set()
+                    return
+                await take_addresses(node, after)
+        self._private = self._private if private is None else private
+
+    async def _private_address(self, record: NodeRecord) -> str | None:
+        """The machine's own address behind a NAT; empty without a NAT, None while it has lost that address."""
+        if record.data_path_interface:
+            return ""
+        if self._private and await addresses.interface_with(self._private, addresses.machine_interfaces):
+            return self._private
+        return await addresses.own_toward(self._node.other_managers()) or (None if self._private else "")
+
+
+async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool = False) -> None:
+    """Use the addresses of `record` from now on. The caller holds the node's lock."""
+    assert node.record is not None
+    before = NodeRecord()
+    before.CopyFrom(node.record)
+    moved = before.listen_address != record.listen_address or before.advertise_address != record.advertise_address
+    moved |= before.advertise_name != record.advertise_name
+    if record is not node.record:
+        node.record.CopyFrom(record)
+    node.note_move(before)
+    node.missing_addresses = await addresses.missing(record, addresses.machine_interfaces)
+    try:
+        await node.save_record()
+    except OSError as error:
+        _log.warning("cannot store the new addresses", reason=str(error))
+    # The worker first: the overlay does not need the manager, which may take seconds to stop.
+    await node.worker.until_tried()
+    if node.worker.running:
+        try:
+            await node.worker.reconfigure(node.worker_config)
+        except ChildFailed as error:
+            _log.warning("restarting the worker", reason=str(error))
+    if moved:
+        node.begin(node.gateway.names_changed())
+    if not (node.is_manager and (moved or restart_manager)):
+        return
+    # Stopped first: whoever answers as this node afterwards is another machine, as after a copy of a running one.
+    await node.manager.stop()
+    if reason := await clone.original_manager(node.identity, before):
+        node.record.CopyFrom(before)
+        await node.become_clone(reason)
+    else:
+        await node.manager.ensure_running(node.manager_config)
+
+
+def faults(node: Node) -> list[InfoResponse.AddressFault]:
+    """What keeps other nodes from reaching this one at its addresses."""
+    record, session = node.record, node.session
+    if record is None or node.identity is None or node.operation:
+        return []
+    manager = next(iter(node.other_managers()), "ADDRESS")
+    found = [
+        InfoResponse.AddressFault(
+            cause=f"this node's address {host} is gone from {interface}, and it is not clear which one replaces it",
+            remedy=f"put it back, or name the new one: flota swarm join {flag} ADDRESS {manager}",
+        )
+        for host, (flag, interface) in node.missing_addresses.items()
+    ]
+    if found or session is None or session.node.id != node.identity.node_id:
+        return found
+    known = session.node.description.data_path_address or session.node.status.address
+    if known != record.data_path_address and not _is_loopback(record.data_path_address):
+        found.append(
+            InfoResponse.AddressFault(
+                cause=f"the managers know this node at {known}, but its address is {record.data_path_address}",
+                remedy="does another node have that address? If not, tell this node where the managers are: "
+                f"flota swarm join {manager}",
+            )
+        )
+    return found
+
+
+def _is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host).is_loopback

@@ -1,0 +1,144 @@
+"""`swarm join` on a member: it learns where the managers are, or its own new address, and stays the node that it is.
+
+The node's certificate is all that it needs. A token only says which swarm is meant; its role is not looked at.
+"""
+
+import asyncio
+from contextlib import suppress
+
+import grpc.aio
+
+from flota.manager.ca.join import with_port
+from flota.node import addresses, clone
+from flota.node import record as records
+from flota.node.address_changes import take_addresses
+from flota.node.node import Node
+from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.tokens import JoinToken, root_digest
+from flota.rpc.channels import node_channel
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.v1.local_pb2 import AgentStatusRequest, AgentStatusResponse, JoinRequest, JoinResponse
+from flota.v1.local_pb2_grpc import AgentStub
+from flota.v1.process_pb2 import NodeRecord
+from flota.v1.types_pb2 import Peer
+
+# Seconds for a connection to a manager, for a session afterwards, and between two looks at that.
+_CONNECT, _SESSION, _LOOK = 5.0, 12.0, 0.1
+# For the session of a clone: the leader needs up to three heartbeats to know whether the original is there.
+_VERDICT = 40.0
+_MOST_JOIN_ADDRESSES = 16
+
+
+async def rejoin(node: Node, request: JoinRequest) -> JoinResponse | None:
+    """None when the request is for another swarm, or changes nothing. Raises a FlotaError."""
+    async with node.lock:
+        identity, stored = node.clone or (node.identity, node.record)
+        if identity is None or stored is None or not _is_meant(identity, request.token):
+            return None
+        if node.expired:
+            raise FailedPrecondition(node.expired)
+        if node.clone is not None and await clone.original_manager(identity, stored):
+            raise FailedPrecondition(node.trouble)
+        status = await _status(node)
+        if status.removed:
+            return None
+        managers = [with_port(address) for address in request.addresses]
+        record = await _with_own_addresses(stored, request, managers)
+        known = {*stored.join_addresses, *(peer.address for peer in stored.managers)}
+        is_well = status.session and record == stored
+        if is_well and known.issuperset(managers) and not node.addresses_changed:
+            return None
+        own = {record.advertise_address, addresses.advertised(record)} if identity.is_manager else set()
+        if own.isdisjoint(managers):
+            await _check_reachable(identity, managers)
+        _add_managers(record, [address for address in managers if address not in own])
+        limit = _SESSION if node.clone is None else _VERDICT
+        # From here on the work is completed even if the caller cancels.
+        await node.finish(_apply(node, record, is_well))
+        node.addresses_changed = False
+    warnings = [] if await _until_in_session(node, limit) else [await _why_no_session(node)]
+    return JoinResponse(node_id=identity.node_id, role=identity.role, was_member=True, warnings=warnings)
+
+
+def _is_meant(identity: Identity, token: str) -> bool:
+    with suppress(FlotaError):
+        return not token or JoinToken.parse(token).digest == root_digest(identity.root_pem)
+    return False
+
+
+async def _with_own_addresses(stored: NodeRecord, request: JoinRequest, managers: list[str]) -> NodeRecord:
+    """A copy with the addresses that the request names; the others stay, or follow their interfaces."""
+    record = NodeRecord()
+    record.CopyFrom(stored)
+    await addresses.followed(record, addresses.machine_interfaces, managers)
+    await addresses.change(record, request, managers[0])
+    return record
+
+
+def _add_managers(record: NodeRecord, managers: list[str]) -> None:
+    record.join_addresses[:] = list(dict.fromkeys([*managers, *record.join_addresses]))[:_MOST_JOIN_ADDRESSES]
+    known = {peer.address for peer in record.managers}
+    for address in reversed(managers):
+        if address not in known:
+            record.managers.insert(0, Peer(address=address))
+
+
+async def _check_reachable(identity: Identity, managers: list[str]) -> None:
+    """Raises Unavailable unless a manager of this swarm is at one of the addresses."""
+
+    async def answers(address: str) -> bool:
+        async with node_channel(identity, address) as channel:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CONNECT):
+                    await channel.channel_ready()
+                return True
+        return False
+
+    if not any(await asyncio.gather(*map(answers, managers))):
+        raise Unavailable(
+            f"no manager of this node's swarm answers at {', '.join(managers)}: nothing was changed. To join another "
+            "swarm, run flota swarm leave first"
+        )
+
+
+async def _apply(node: Node, record: NodeRecord, is_well: bool) -> None:
+    if node.clone is not None:
+        record.clone_reason = ""
+        await asyncio.to_thread(records.store, node.paths.record, record)
+        await node.resume(node.keys)
+    elif is_well:
+        assert node.record is not None
+        node.record.CopyFrom(record)
+        await node.save_record()
+    else:
+        # A manager looks for the others where it is told when it starts.
+        await take_addresses(node, record, restart_manager=not (await _status(node)).session)
+
+
+async def _status(node: Node) -> AgentStatusResponse:
+    try:
+        return await AgentStub(node.worker.channel).Status(AgentStatusRequest(), timeout=_CONNECT)
+    except (Unavailable, grpc.aio.AioRpcError):
+        return AgentStatusResponse(session_error=node.worker.error)
+
+
+async def _until_in_session(node: Node, limit: float) -> bool:
+    """Raises FailedPrecondition if the node turns out to be a clone, or removed."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit):
+            while not (status := await _status(node)).session:
+                if node.trouble:
+                    raise FailedPrecondition(node.trouble)
+                if status.removed:
+                    raise FailedPrecondition(f"{status.session_error}: run flota swarm leave, then join again")
+                await asyncio.sleep(_LOOK)
+            return True
+    return False
+
+
+async def _why_no_session(node: Node) -> str:
+    reason = node.manager.error or (await _status(node)).session_error or "no answer"
+    return (
+        f"this node keeps the addresses, but is not connected yet ({reason}). If the managers have lost each other, "
+        "run this command on each of them"
+    )

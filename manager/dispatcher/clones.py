@@ -1,0 +1,128 @@
+"""Tells a node that has moved from a second machine with a copy of its disk. Pure; times are parameters.
+
+A machine that asks for a node's session, and is not the one that had it last, is a claimant. It waits until the last
+machine is known to be gone, and is a clone if that one goes on sending heartbeats. A clone stops for good
+(node/clone.py), so the verdict needs proof. Two heartbeats after the claim are proof: a worker has one heartbeat under
+way at a time, so the second was sent after the claim had arrived, however long messages were queued.
+"""
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from flota.manager.clock import seconds
+from flota.manager.dispatcher.session import Session
+from flota.rpc.errors import AlreadyExists, Unavailable
+from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.types_pb2 import NodeState
+
+_PROOF = 2
+# Seconds that a machine without a session has to return before another one gets the node; and if it has announced a
+# restart of its daemon, counted from the announcement.
+RETURN_WITHIN, RESTART_WITHIN = 5.0, 30.0
+# Seconds for which a claim or a clone is remembered after it was last heard of. Clones report every three.
+_REMEMBERED = 12.0
+_MOST_PER_NODE = 16
+
+
+class Machine(NamedTuple):
+    """What tells machines with one disk apart. The address that managers see does not: routers change it."""
+
+    boot_id: str
+    address: str
+
+    @classmethod
+    def of(cls, description: NodeDescription) -> "Machine":
+        """The machine that has described itself."""
+        return cls(description.boot_id[:64], description.data_path_address[:64])
+
+
+@dataclass(slots=True)
+class _Claim:
+    since: float
+    last: float
+    # The session that it competes with, and how many heartbeats that had sent when the claim came.
+    rival: Session | None
+    heartbeats: int
+
+
+@dataclass(slots=True)
+class _Contest:
+    claims: dict[Machine, _Claim] = field(default_factory=dict)
+    # Address → when it was last heard of.
+    clones: dict[str, float] = field(default_factory=dict)
+
+
+class Clones:
+    """The claimants and clones of all nodes, for one term."""
+
+    def __init__(self) -> None:
+        self._contests: dict[str, _Contest] = {}
+
+    def check(
+        self, node: Node, claimant: Machine, seen: str, live: Session | None, overdue: bool, now: float, wall: float
+    ) -> None:
+        """Returns if the claimant, seen at the address `seen`, may have the node's session.
+
+        `live` is the session whose stream is open, `overdue` whether that has fallen silent.
+        Raises AlreadyExists (it is a clone), Unavailable (that is not known yet).
+        """
+        last = Machine(*live.machine) if live is not None else Machine.of(node.description)
+        rebooted = _differ(last.boot_id, claimant.boot_id)
+        moved = _differ(last.address, claimant.address)
+        if not (rebooted or moved):
+            return
+        claim = self._claim(node.id, claimant, live, now)
+        name, there = node.description.hostname or node.id, last.address or node.status.address
+        if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
+            self.report(node.id, seen, now)
+            raise AlreadyExists(f"node {name} is running at {there}, and this machine has a copy of its disk")
+        is_elsewhere = rebooted and (moved or _differ(node.status.address, seen))
+        if live is not None:
+            waits = is_elsewhere or not overdue
+        elif node.status.HasField("back_by"):
+            waits = is_elsewhere and wall < seconds(node.status.since) + RESTART_WITHIN
+        else:
+            is_down = node.status.state == NodeState.NODE_STATE_DOWN
+            waits = is_elsewhere and not is_down and now < claim.since + RETURN_WITHIN
+        if waits:
+            raise Unavailable(
+                f"node {name} may still be running at {there}: waiting to see whether it has moved here, or this "
+                "machine is a clone of it"
+            )
+        # Claims against the last machine say nothing about this one.
+        self._contests[node.id].claims.clear()
+
+    def report(self, node_id: str, address: str, now: float) -> None:
+        """A clone of the node runs at this address."""
+        clones = self._contest(node_id, now).clones
+        if address in clones or len(clones) < _MOST_PER_NODE:
+            clones[address] = now
+
+    def of(self, node_id: str, now: float) -> list[str]:
+        """Addresses of the node's clones."""
+        return sorted(self._contest(node_id, now).clones) if node_id in self._contests else []
+
+    def forget(self, node_id: str) -> None:
+        """The node was removed."""
+        self._contests.pop(node_id, None)
+
+    def _claim(self, node_id: str, claimant: Machine, live: Session | None, now: float) -> _Claim:
+        claims = self._contest(node_id, now).claims
+        claim = claims.get(claimant)
+        if claim is None or claim.rival is not live:
+            claim = _Claim(now, now, live, live.heartbeats if live is not None else 0)
+            if claimant in claims or len(claims) < _MOST_PER_NODE:
+                claims[claimant] = claim
+        claim.last = now
+        return claim
+
+    def _contest(self, node_id: str, now: float) -> _Contest:
+        contest = self._contests.setdefault(node_id, _Contest())
+        contest.claims = {who: claim for who, claim in contest.claims.items() if claim.last > now - _REMEMBERED}
+        contest.clones = {where: last for where, last in contest.clones.items() if last > now - _REMEMBERED}
+        return contest
+
+
+def _differ(one: str, other: str) -> bool:
+    """Older workers tell no boot id."""
+    return bool(one and other) and one != other

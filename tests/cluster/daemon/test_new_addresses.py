@@ -1,0 +1,137 @@
+"""Machines that get other addresses, join again, or are cloned, with real containers."""
+
+import shutil
+
+import pytest
+
+from flota.lab import Lab, LabNode
+from tests.cluster.waiting import wait_until
+
+
+def renumber(node: LabNode) -> str:
+    """A new DHCP lease."""
+    old = node.address
+    network, _, number = old.rpartition(".")
+    new = f"{network}.{int(number) + 40}"
+    node.exec(["sh", "-c", f"ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0"])
+    return new
+
+
+def serve(manager: LabNode, on: LabNode) -> str:
+    """A web server; gives its process."""
+    manager.flota(
+        "service", "create", "-q", "--name", "web", "--constraint", f"node.hostname=={on.name}", "-p", "8080:80",
+        "busybox", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin",
+    )  # fmt: skip
+    return server(on)
+
+
+def server(node: LabNode) -> str:
+    return node.exec(["pgrep", "-f", "^busybox httpd"], check=False).stdout
+
+
+def answers(asker: LabNode, address: str) -> bool:
+    asking = ["curl", "-sf", "--noproxy", "*", "-m", "1", "-o", "/dev/null", f"http://{address}:8080/busybox"]
+    return asker.exec(asking, check=False).returncode == 0
+
+
+def nodes(manager: LabNode, form: str = "{{.Hostname}} {{.Status}} {{.Address}}") -> list[str]:
+    return manager.flota("node", "ls", "--format", form, check=False).splitlines()
+
+
+def doctor(node: LabNode) -> str:
+    return node.flota("doctor", check=False)
+
+
+def test_a_worker_and_the_only_manager_get_new_addresses(make_lab) -> None:
+    lab: Lab = make_lab(1, 1)
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    m1.flota("node", "update", "--label-add", "disk=ssd", "w1")
+    process, before = serve(m1, w1), nodes(m1, "{{.ID}} {{.Labels}}")
+    worker, manager = renumber(w1), renumber(m1)
+    wait_until(lambda: f"m1 Ready {manager}" in nodes(m1), "m1 at its new address")
+    wait_until(lambda: f"on each of them: flota swarm join {manager}" in doctor(m1), "doctor names the remedy")
+    assert "is still worker" in w1.flota("swarm", "join", manager)
+    assert nodes(m1) == [f"m1 Ready {manager}", f"w1 Ready {worker}"]
+    wait_until(lambda: answers(w1, manager), "the task answers through the manager")
+    assert (server(w1), nodes(m1, "{{.ID}} {{.Labels}}")) == (process, before)
+
+    w1.flota("swarm", "leave")
+    said = w1.flota("swarm", "join", "--token", m1.flota("swarm", "join-token", "-q", "worker").strip(), manager)
+    former = before[1].split()[0]
+    assert f"takes the place and labels of node {former}" in said
+    assert nodes(m1, "{{.Hostname}} {{.Labels}}") == ["m1 ", "w1 disk=ssd"]
+    m1.flota("node", "rm", former)
+    assert len(nodes(m1)) == 2
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("by_name", [False, True])
+def test_all_machines_get_new_addresses_at_once(make_lab, by_name: bool) -> None:
+    lab: Lab = make_lab(3, 1, swarm=not by_name)
+    m1, m2, m3, w1 = machines = [lab.nodes[name] for name in ("m1", "m2", "m3", "w1")]
+    if by_name:
+        assert "m1:2377" in m1.flota("swarm", "init", "--advertise-addr", "m1", "--dispatcher-heartbeat", "5s")
+        for node, role in ((m2, "manager"), (m3, "manager"), (w1, "worker")):
+            token = m1.flota("swarm", "join-token", "-q", role).strip()
+            node.flota("swarm", "join", "--advertise-addr", node.name, "--token", token, "m1")
+    process, before = serve(m1, w1), nodes(m1, "{{.ID}}")
+    new = {node.name: renumber(node) for node in machines}
+    for node in machines:
+        if by_name:
+            hosts = "".join(f"{address} {name}\n" for name, address in new.items())
+            node.exec(["sh", "-c", "cat >/etc/hosts"], input=hosts)
+        elif node is not m1:
+            wait_until(
+                lambda: m1.flota("info", "--format", "{{.Swarm.NodeAddr}}", check=False).strip() == new["m1"], "m1"
+            )
+            node.flota("swarm", "join", new["m1"])
+    wait_until(lambda: nodes(m3) == [f"{name} Ready {address}" for name, address in new.items()], "all are ready")
+    wait_until(lambda: "3 of 3 managers reachable" in doctor(m2), "all managers take part")
+    wait_until(lambda: answers(m2, new["m1"]), "the task answers through a manager")
+    assert (server(w1), nodes(m1, "{{.ID}}")) == (process, before)
+
+
+@pytest.mark.soak
+def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> None:
+    lab: Lab = make_lab(1, 1)
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    first, second = (f"{m1.address.rpartition('.')[0]}.{number}" for number in (60, 61))
+    adding = f"ip address add {first}/24 dev eth0; ip address add {second}/24 dev eth0"
+    m1.exec(["sh", "-c", f"ip address del {m1.address}/24 dev eth0; {adding}"])
+    wait_until(lambda: f"address {m1.address} is gone from eth0" in doctor(m1), "doctor names the address")
+    assert "flota swarm join NEW_ADDRESS" in doctor(w1)
+    m1.flota("swarm", "join", "--advertise-addr", first, first)
+    w1.flota("swarm", "join", first)
+    assert nodes(m1) == [f"m1 Ready {first}", f"w1 Ready {w1.address}"]
+    assert f"{first}, as the managers know it" in doctor(m1)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("of", ["w1", "m1"])
+def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) -> None:
+    lab: Lab = make_lab(1, 2)
+    m1, original, clone = lab.nodes["m1"], lab.nodes[of], lab.nodes["w2"]
+    process = serve(m1, original)
+    m1.flota("node", "update", "--label-add", "disk=ssd", "w2")
+    lab.kill("w2")
+    shutil.rmtree(clone.disk / "flota" / "identity")
+    for name in ("identity", "raft") if of == "m1" else ("identity",):
+        shutil.copytree(original.disk / "flota" / name, clone.disk / "flota" / name, symlinks=True)
+    shutil.copy(original.disk / "flota" / "node.json", clone.disk / "flota")
+    lab.start("w2")
+    wait_until(lambda: "this machine is a clone" in doctor(clone), "the clone knows")
+    assert "flota swarm leave" in doctor(clone)
+    wait_until(lambda: f"{clone.address} is a clone of {of}" in doctor(m1), "the manager knows")
+    assert "is a clone" in clone.exec(["flota", "swarm", "join", m1.address], check=False).stderr
+
+    clone.flota("swarm", "leave")
+    wait_until(lambda: f"w2 Down {clone.address}" in nodes(m1), "the former w2 is down")
+    moved = renumber(clone)
+    token = m1.flota("swarm", "join-token", "-q", "worker").strip()
+    assert "the hostname w2 is ambiguous" in clone.exec(["flota", "swarm", "join", "--token", token, m1.address]).stderr
+    assert "flota node replace w2" in doctor(m1)
+    m1.flota("node", "replace", "w2")
+    assert nodes(m1) == [f"m1 Ready {m1.address}", f"w1 Ready {lab.nodes['w1'].address}", f"w2 Ready {moved}"]
+    assert nodes(m1, "{{.Labels}}")[2] == "disk=ssd"
+    assert (server(original), server(clone)) == (process, "")

@@ -1,0 +1,90 @@
+"""Two machines with one disk, and one machine that has moved."""
+
+import pytest
+
+from flota.manager.clock import timestamp
+from flota.manager.dispatcher.clones import RESTART_WITHIN, RETURN_WITHIN, Clones, Machine
+from flota.manager.dispatcher.session import Session
+from flota.rpc.errors import AlreadyExists, Unavailable
+from flota.v1.dispatcher_pb2 import ReportCloneRequest
+from flota.v1.objects_pb2 import Node, NodeDescription
+from tests.unit.dispatcher.swarm import DISCONNECTED, DOWN, READY, UNKNOWN, Swarm
+
+ORIGINAL = NodeDescription(hostname="db", boot_id="a", data_path_address="10.1.0.1")
+
+
+@pytest.mark.parametrize(
+    ("boot_id", "address"),
+    [("b", "10.1.0.2"), ("a", "10.1.0.2"), ("b", "10.1.0.1"), ("", "10.1.0.2")],
+    ids=["booted", "copied while it ran", "behind another router", "of an older release"],
+)
+async def test_a_clone_is_refused_once_the_original_has_shown_that_it_lives(
+    swarm: Swarm, boot_id: str, address: str
+) -> None:
+    original = await (await swarm.node("w1")).connect(ORIGINAL)
+    clone, told = swarm.agent("w1"), NodeDescription(hostname="db", boot_id=boot_id, data_path_address=address)
+    for _ in range(2):
+        # The first heartbeat may have been sent before the machine moved.
+        with pytest.raises(Unavailable, match=r"db may still be running at 10\.1\.0\.1"):
+            await clone.connect(told, original.session_id)
+        await original.heartbeat()
+    with pytest.raises(AlreadyExists, match=r"db is running at 10\.1\.0\.1"):
+        await clone.connect(told)
+    await original.heartbeat()
+    assert (swarm.state("w1"), swarm.store.nodes.get("w1").description) == (READY, ORIGINAL)
+    assert swarm.dispatcher.clones("w1") == ["127.0.0.1"]
+
+
+async def test_the_same_machine_may_have_two_connections(swarm: Swarm) -> None:
+    first = await (await swarm.node("w1")).connect(ORIGINAL)
+    second = await swarm.agent("w1").connect(ORIGINAL, first.session_id)
+    assert second.session_id == first.session_id
+
+
+async def test_a_new_leader_hears_of_a_clone_that_has_given_up(swarm: Swarm) -> None:
+    clone = await swarm.node("w1")
+    await clone.stub.ReportClone(ReportCloneRequest(), wait_for_ready=True)
+    assert swarm.dispatcher.clones("w1") == ["127.0.0.1"]
+
+
+def test_a_clone_that_is_gone_is_forgotten() -> None:
+    clones = Clones()
+    clones.report("w1", "10.1.0.2", 0.0)
+    assert (clones.of("w1", 5.0), clones.of("w1", 60.0)) == (["10.1.0.2"], [])
+
+
+def waited(node: Node, claimant: Machine, live: Session | None = None, overdue: bool = False) -> int:
+    """Seconds until the claimant gets the node; 99 for never."""
+    clones = Clones()
+    for now in range(99):
+        try:
+            clones.check(node, claimant, claimant.address, live, overdue, now, now)
+        except Unavailable:
+            continue
+        return now
+    return 99
+
+
+@pytest.mark.parametrize(
+    ("state", "restarts", "claimant", "seconds"),
+    [
+        (DOWN, False, Machine("b", "10.1.0.2"), 0),
+        (UNKNOWN, False, Machine("b", "10.1.0.1"), 0),
+        (DISCONNECTED, True, Machine("a", "10.1.0.2"), 0),
+        (UNKNOWN, False, Machine("b", "10.1.0.2"), RETURN_WITHIN),
+        (DISCONNECTED, True, Machine("b", "10.1.0.2"), RESTART_WITHIN),
+    ],
+)
+def test_only_another_boot_at_another_address_waits_for_a_node_without_a_session(state, restarts, claimant, seconds):
+    node = Node(id="w1", description=ORIGINAL)
+    node.status.state, node.status.address = state, "10.1.0.1"
+    if restarts:
+        node.status.back_by.CopyFrom(timestamp(300))
+    assert waited(node, claimant) == seconds
+
+
+def test_a_late_heartbeat_lets_in_the_machine_that_has_moved_but_not_another() -> None:
+    node, live = Node(id="w1", description=ORIGINAL), Session("w1", "s")
+    live.machine = Machine.of(ORIGINAL)
+    assert waited(node, Machine("a", "10.1.0.2"), live, overdue=True) == 0
+    assert waited(node, Machine("b", "10.1.0.2"), live, overdue=True) == 99
