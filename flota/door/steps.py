@@ -217,7 +217,8 @@ class Steps:
         yield from self._replaced("var(txn.old)", step, before="/")
         if step.former_header:
             yield f"set-header {step.former_header} %[path] if {{ var(txn.new) -m found }}"
-        yield from _set_path()
+        # The slash in front is for a result that has none. Traefik's replacements keep further ones.
+        yield from _set_path("^//,/" if step.former_header else "^/+,/")
 
     def _strip(self, sources: Iterable[str]) -> Iterator[str]:
         patterns = {limited(f"^({one.text})(.*)$"): len(one.groups) + 2 for one in map(translate, sources)}
@@ -228,7 +229,7 @@ class Steps:
         yield f"set-var(txn.new) path,map_regm({rests})"
         yield f"set-var(txn.prefix) path,map_regm({prefixes})"
         yield "set-header X-Forwarded-Prefix %[var(txn.prefix)] if { var(txn.new) -m found }"
-        yield from _set_path()
+        yield from _set_path("//+,/,g")
 
     def _headers(self, headers: Mapping[str, str], direction: int) -> list[str]:
         self.added[direction] += sum(len(name) + len(value) + _HEADER_OVERHEAD for name, value in headers.items())
@@ -294,8 +295,8 @@ def _codes(permanent: bool) -> tuple[tuple[int, str], ...]:
     return ((301, _GET), (308, f"!{_GET}")) if permanent else ((302, _GET), (307, f"!{_GET}"))
 
 
-def _set_path() -> Iterator[str]:
-    """Of `/api../admin` without `/api` the program would get `/../admin`."""
+def _set_path(slashes: str) -> Iterator[str]:
+    """Of `/api../admin` without `/api` the program would get `/../admin`. `slashes`: the arguments of a `regsub`."""
     yield f"deny deny_status 400 if {{ var(txn.new) -m reg {DOT_SEGMENT} }}"
     yield "set-var(txn.emptied) var(txn.new),length,sub(1),not"
-    yield "set-path %[var(txn.new),regsub(^/+,/)] if { var(txn.new) -m found }"
+    yield f"set-path %[var(txn.new),regsub({slashes})] if {{ var(txn.new) -m found }}"

@@ -182,9 +182,10 @@ def _walk(request: Request, route: HttpRoute) -> Iterator[tuple[str, str]]:
             yield "Answer", f"a redirect to {new}"
             return
         if step.HasField("rewrite"):
-            path = "/" + replace_all(step.rewrite.pattern, step.rewrite.replacement, path).lstrip("/")
+            path = replace_all(step.rewrite.pattern, step.rewrite.replacement, path)
+            path = "/" + (path.removeprefix("/") if step.rewrite.former_header else path.lstrip("/"))
         if found := next(filter(None, (re.match(translate(one).text, path) for one in step.strip.values)), None):
-            path = "/" + path[found.end() :].lstrip("/")
+            path = re.sub("//+", "/", "/" + path[found.end() :])
     if route.protocol not in BY_SERVER_NAME:
         yield "Request", f"{request.method} {path}{query}"
 

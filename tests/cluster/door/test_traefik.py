@@ -10,7 +10,7 @@ import json
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import chain, product
@@ -189,7 +189,7 @@ def judge(one: LabelSet, routes: list[HttpRoute], door: Visitor, real: Visitor) 
             yield intended(route, routes, request, ours, theirs) or difference
 
 
-def compare(front: Door, directory: Path, seeds: range) -> Counter[str]:
+def compare(front: Door, directory: Path, seeds: Iterable[int]) -> Counter[str]:
     with ExitStack() as stack:
         login, *ports = (stack.enter_context(serving()) for _ in range(4))
         sets = [label_set(seed, ports, login) for seed in seeds]
@@ -219,6 +219,12 @@ def test_who_gets_in_and_where_requests_lead(front: Door, tmp_path: Path) -> Non
     counts = compare(front, tmp_path, range(30))
     assert not differences(counts), differences(counts)
     assert all(counts[status] > 5 for status in ("200", "302", "401", "403", "404")), counts
+
+
+def test_slashes_that_a_rewrite_has_doubled(front: Door, tmp_path: Path) -> None:
+    """They reach the program, unless a prefix is stripped afterwards."""
+    counts = compare(front, tmp_path, [1149, 1223, 1239])
+    assert not differences(counts), differences(counts)
 
 
 def test_mistyped_labels_let_in_nobody_whom_traefik_keeps_out(front: Door, program: int, tmp_path: Path) -> None:
@@ -313,8 +319,8 @@ def test_all_matches_of_an_expression_are_replaced(front: Door, program: int, tm
     with traefik(tmp_path, labels, file_of([])) as real:
         for (name, change), path in product(zip(labels, changes, strict=True), ("/", "/a", "/aab/a", "/c", "/b/ca-a")):
             theirs = real.ask(f"{name}.test{path}").seen["target"]
-            ours = front.ask(f"{name}.test{path}").seen["target"], "/" + replace_all(*change, path).lstrip("/")
-            assert ours == ("/" + theirs.lstrip("/"),) * 2, (change, path)
+            ours = front.ask(f"{name}.test{path}").seen["target"], "/" + replace_all(*change, path).removeprefix("/")
+            assert ours == ("/" + theirs.removeprefix("/"),) * 2, (change, path)
     assert [front.ask(f"s0.test/{'a' * count}").status for count in (MOST_MATCHES, MOST_MATCHES + 1)] == [200, 400]
 
 
