@@ -39,6 +39,7 @@ _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 _DRIVERS = ("", "local")
 _COPY_UP = "flota.worker.copy_up"
 _COPY_LIMIT = 3600.0
+_FIRST_FIELDS = ("name", "created", "labels", "options")
 
 
 class VolumeInUse(FailedPrecondition):
@@ -308,7 +309,9 @@ class Volumes:
 
     def write(self, volume: Volume) -> None:
         """Replace a volume's record. Blocks. Raises OSError."""
-        write_durably(self.directory / volume.name / "volume.json", json_text(asdict(volume)))
+        # The first release does not read a record with further fields; only volumes that were transferred need them.
+        record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
+        write_durably(self.directory / volume.name / "volume.json", json_text(record))
 
     def get(self, name: str) -> Volume | None:
         """None if there is no such volume."""
