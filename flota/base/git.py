@@ -1,13 +1,11 @@
 """Runs git's own client against a repository that a user named, with nothing of this machine's settings or keys."""
 
-import asyncio
 import base64
 import os
 import shlex
-import signal
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
+
+from flota.base import programs
 
 _PASSED_ON = ("PATH", "http_proxy", "https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY")
 _SETTINGS = {
@@ -18,7 +16,6 @@ _SETTINGS = {
     "gc.auto": "0",
     "maintenance.auto": "false",
 }
-_MOST_OUTPUT, _MOST_ERRORS = 64 << 20, 64 << 10
 
 
 class GitError(Exception):
@@ -36,7 +33,7 @@ def passed_on() -> dict[str, str]:
 
 
 class Remote:
-    """One repository. `folder` is private and in memory: it gets the key of SSH. For `nested` see `run`."""
+    """One repository. `folder` is private and in memory: it gets the key of SSH. For `nested` see `programs.run`."""
 
     def __init__(self, url: str, credentials: bytes, known_hosts: str, folder: Path, nested: bool = False) -> None:
         self.url, self._hosts_file, self._nested = url, folder / "known_hosts", nested
@@ -88,11 +85,13 @@ class Remote:
     async def git(self, *arguments: str, limit: float) -> bytes:
         """The output of a command that takes at most `limit` seconds. Raises GitError."""
         try:
-            status, output, errors = await run(
+            status, output, errors = await programs.run(
                 ["git", *arguments], self._environment, self._folder, limit, nested=self._nested
             )
         except FileNotFoundError:
             raise GitError("git is not installed on the leader: apt-get install git") from None
+        except programs.TooMuchOutput as error:
+            raise GitError(str(error)) from None
         except TimeoutError:
             raise GitError(f"git did not finish within {limit:g} s") from None
         if status and b"Host key verification failed" in errors:
@@ -104,49 +103,3 @@ class Remote:
             text = "".join(filter(str.isprintable, " ".join(line.removeprefix("fatal: ") for line in said)))
             raise GitError(text[:400] or f"git ended with {status}")
         return output
-
-
-async def run(
-    command: Sequence[str],
-    environment: Mapping[str, str],
-    folder: Path,
-    limit: float,
-    given: bytes = b"",
-    nested: bool = False,
-) -> tuple[int, bytes, bytes]:
-    """Status, output and errors of a child, which ends with all its own. Raises OSError, TimeoutError, GitError.
-
-    `nested`: this process is such a child itself. The new one stays in its group, so that it ends with it.
-    """
-    pipe = asyncio.subprocess.PIPE
-    child = await asyncio.create_subprocess_exec(
-        *command, stdin=pipe, stdout=pipe, stderr=pipe, env=dict(environment), cwd=folder, start_new_session=not nested
-    )
-    assert child.stdin is not None
-    assert child.stdout is not None
-    assert child.stderr is not None
-    readers = [asyncio.create_task(_read(*one)) for one in ((child.stdout, _MOST_OUTPUT), (child.stderr, _MOST_ERRORS))]
-    try:
-        async with asyncio.timeout(limit):
-            child.stdin.write(given)
-            child.stdin.close()
-            output, errors = await asyncio.gather(*readers)
-            return await child.wait(), output, errors
-    finally:
-        for reader in readers:
-            reader.cancel()
-        with suppress(ProcessLookupError):
-            if not nested:
-                os.killpg(child.pid, signal.SIGKILL)
-            elif child.returncode is None:
-                child.kill()
-        if not nested:
-            await child.wait()
-
-
-async def _read(stream: asyncio.StreamReader, most: int) -> bytes:
-    try:
-        await stream.readexactly(most)
-    except asyncio.IncompleteReadError as ended:
-        return ended.partial
-    raise GitError(f"the answer is larger than {most >> 10:,} KiB")

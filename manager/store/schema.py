@@ -8,6 +8,7 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.specs.ownership import STACK
 from flota.specs.schedules import is_swarm_cronjob
 from flota.specs.task_templates import expand
 from flota.specs.volume_copies import is_copied, is_leased
@@ -84,6 +85,11 @@ def _secrets(spec: TaskSpec) -> Iterable[str]:
 def _configs(spec: TaskSpec) -> Iterable[str]:
     found = spec.container.configs
     return {reference.config_id for reference in found} if found else ()
+
+
+def _stack(service: Service) -> Iterable[str]:
+    name = service.spec.annotations.labels.get(STACK)
+    return (name,) if name else ()
 
 
 def _task_networks(task: Task) -> Iterable[str]:
@@ -179,6 +185,7 @@ KINDS: dict[str, Kind] = {
                 "secret": lambda service: _secrets(service.spec.task),
                 "config": lambda service: _configs(service.spec.task),
                 "port": _published_ports,
+                "stack": _stack,
                 "swarm_cronjob": lambda service: (True,) if is_swarm_cronjob(service.spec) else (),
                 "volume": _volumes,
                 "copied": _asks_for_copies,

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from flota.base import git
+from flota.base import git, programs
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest, ReadCommitResponse
 
 # Seconds for a look, and for fetching and building a commit; and how many of each go on at once.
@@ -41,7 +41,7 @@ class Repositories:
             command = [sys.executable, "-m", "flota.cli.checkout"]
             environment = git.passed_on() | {"PYTHONPATH": ":".join(filter(None, sys.path))}
             try:
-                status, output, errors = await git.run(
+                status, output, errors = await programs.run(
                     command, environment, private, _READ_LIMIT, request.SerializeToString()
                 )
             except TimeoutError:
@@ -58,7 +58,17 @@ async def _folder_in(parent: Path) -> AsyncIterator[Path]:
     try:
         yield folder
     finally:
-        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+        if not _remove_if_empty(folder):
+            await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
+
+
+def _remove_if_empty(folder: Path) -> bool:
+    """As it is after most looks, which then need no thread."""
+    try:
+        folder.rmdir()
+    except OSError:
+        return False
+    return True
 
 
 def _make_folder(parent: Path) -> Path:
