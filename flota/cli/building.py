@@ -6,7 +6,7 @@ import asyncio
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -70,8 +70,9 @@ async def build(
     *,
     text: bytes | None = None,
     quiet: bool = False,
+    heard: Callable[[bytes], None] | None = None,
 ) -> str:
-    """Build an image and return its id; build output goes to standard output.
+    """Build an image and return its id; build output goes to `heard`, or else to standard output.
 
     `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories; an empty one of
     `options.ssh_agents` is the agent of this shell. Raises CommandFailed.
@@ -109,6 +110,8 @@ async def build(
     async for message in session.agent.BuildImage(requests()):
         if message.HasField("image"):
             image_id = message.image.id
+        elif heard is not None:
+            heard(message.output)
         elif not quiet:
             sys.stdout.buffer.write(message.output)
             sys.stdout.buffer.flush()

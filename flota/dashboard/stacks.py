@@ -81,7 +81,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "name": name,
             "services": services,
             "job": job,
-            "git": from_git and {"spec": from_git.spec, **shown(from_git)},
+            "git": from_git and {"spec": from_git.spec, "output": from_git.status.build_output, **shown(from_git)},
             "revisions": [
                 {
                     "number": each.revision.revision,

@@ -66,6 +66,7 @@ def _ask(stack: FollowedStack) -> None:
     if stack.status.failed_commit:
         # The cause may be an image that was lost with its node.
         stack.status.ClearField("built")
+    stack.status.ClearField("build_output")
     stack.status.failed_commit = stack.status.failure = stack.status.error = ""
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from flota.cli.build_context import tar_of
 from flota.cli.building import build, is_address, options_of
 from flota.cli.checkout.fetching import Checkout
+from flota.cli.checkout.output import BuildOutput
 from flota.cli.session import Session
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack
@@ -20,7 +21,9 @@ from flota.v1.platforms import normal_architecture
 _HOST = "built.invalid"
 
 
-async def build_all(stack: Stack, checkout: Checkout, request: ReadCommitRequest) -> dict[str, str]:
+async def build_all(
+    stack: Stack, checkout: Checkout, request: ReadCommitRequest, output: BuildOutput
+) -> dict[str, str]:
     """Give the services their images; returns those by the digests of their inputs. Raises what `build` does."""
     built: dict[str, str] = {}
     if stack.builds:
@@ -29,7 +32,7 @@ async def build_all(stack: Stack, checkout: Checkout, request: ReadCommitRequest
     for one in stack.builds:
         _check(one, checkout, request.is_admin)
         key = _digest(one, checkout.top)
-        image = built[key] = request.built.get(key) or await _build(session, stack.name, one, request.is_admin)
+        image = built[key] = request.built.get(key) or await _build(session, stack.name, one, request.is_admin, output)
         for spec in stack.services:
             if spec.annotations.labels[IMAGE] == one.names[0]:
                 spec.task.container.image = spec.annotations.labels[IMAGE] = image
@@ -38,11 +41,14 @@ async def build_all(stack: Stack, checkout: Checkout, request: ReadCommitRequest
     return built
 
 
-async def _build(session: Session, stack: str, one: Build, is_admin: bool) -> str:
+async def _build(session: Session, stack: str, one: Build, is_admin: bool, output: BuildOutput) -> str:
     name = f"{_HOST}/{hashlib.sha256(stack.encode()).hexdigest()[:8]}/{_as_name(one.service)}:latest"
     options, text = options_of(replace(one, names=(name,))), one.inline.encode() if one.inline else None
     options.confined_to = "" if is_admin else stack
-    return f"{name}@{await build(session, Path(one.context), _dockerfile(one), options, text=text, quiet=True)}"
+    output.hide(*one.secrets.values())
+    image_id = await build(session, Path(one.context), _dockerfile(one), options, text=text, heard=output.add)
+    output.clear()
+    return f"{name}@{image_id}"
 
 
 def _as_name(service: str) -> str:

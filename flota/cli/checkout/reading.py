@@ -9,6 +9,7 @@ import grpc
 from flota.base.git import GitError, Remote
 from flota.cli.checkout.builds import build_all
 from flota.cli.checkout.fetching import Checkout
+from flota.cli.checkout.output import BuildOutput
 from flota.client.errors import ClientError
 from flota.client.registry_auth import credentials_for
 from flota.stacks import sops
@@ -29,13 +30,13 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
     spec, private = request.spec, Path(request.private_folder)
     remote = Remote(spec.url, request.git_credentials, spec.known_hosts, private, nested=True)
     checkout = Checkout(remote, Path(request.folder))
-    answer = ReadCommitResponse()
+    answer, output = ReadCommitResponse(), BuildOutput()
     try:
         _keep_logins(request.registry_logins, private)
         await checkout.fetch(spec.branch)
         await checkout.fill()
-        stack = _load(request, checkout)
-        answer.built.update(await build_all(stack, checkout, request))
+        stack = _load(request, checkout, output)
+        answer.built.update(await build_all(stack, checkout, request, output))
         for service in stack.services:
             service.task.container.registry_auth = credentials_for(service.task.container.image)
         answer.stack.CopyFrom(stack.to_message())
@@ -46,6 +47,7 @@ async def read_commit(request: ReadCommitRequest) -> ReadCommitResponse:
     except grpc.aio.AioRpcError as error:
         answer.error, answer.may_pass = f"the build failed: {error.details()}", error.code() in _PASSING
     answer.commit, answer.error = checkout.commit, one_line(answer.error.replace(f"{checkout.top}/", ""))
+    answer.build_output.extend(output.lines())
     return answer
 
 
@@ -59,13 +61,14 @@ def _keep_logins(config: bytes, home: Path) -> None:
     (home / "config.json").write_text(json.dumps(logins))
 
 
-def _load(request: ReadCommitRequest, checkout: Checkout) -> Stack:
+def _load(request: ReadCommitRequest, checkout: Checkout, output: BuildOutput) -> Stack:
     encrypted: set[str] = set()
 
     def opened(path: str, data: bytes) -> bytes:
         plain = sops.decrypted(data, path, request.age_identities)
         if plain is not data:
             encrypted.add(os.path.basename(path))
+            output.hide_values(plain)
         return plain
 
     paths = [str(checkout.top / path) for path in request.spec.paths]

@@ -11,7 +11,7 @@ import grpc
 from flota.client.errors import Missing, NotConverged
 from flota.client.human import since
 from flota.specs.following import short, state_of
-from flota.v1.following_pb2 import FollowedStack, ListFollowedStacksRequest
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -48,6 +48,11 @@ def in_one_line(stack: FollowedStack) -> str:
     return f"{commit} of branch {stack.spec.branch} of {stack.spec.url}; last look: {facts['Looked'].lower()}; {state}"
 
 
+def _indented(status: FollowStatus) -> list[str]:
+    lines = [] if status.error else [f"  {line}" for line in status.build_output]
+    return ["The build's last lines:", *lines] if lines else []
+
+
 async def until_looked(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
     """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing."""
     said = ""
@@ -68,6 +73,6 @@ async def until_looked(session: Session, asked: FollowedStack, say: Callable[[st
             say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
-                raise NotConverged(f"stack {asked.name}: {trouble}")
+                raise NotConverged("\n".join([f"stack {asked.name}: {trouble}", *_indented(status)]))
             return say(f"Stack {asked.name} runs commit {short(status.commit)}")
         await asyncio.sleep(_LOOK)

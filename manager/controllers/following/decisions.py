@@ -57,11 +57,12 @@ def good_revision(past: Iterable[StoredRevision]) -> int:
     return max((one.number for one in past if one.outcome in ("", CONVERGED) and not one.incomplete), default=0)
 
 
-def failed(status: FollowStatus, commit: str, why: str) -> FollowStatus:
+def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[str] = ()) -> FollowStatus:
     """The commit is not tried again."""
     changed = copy.deepcopy(status)
     changed.ClearField("run")
     changed.failed_commit, changed.failure, changed.error = commit, why[:_LONGEST_TEXT], ""
+    changed.build_output[:] = build_output
     return changed
 
 

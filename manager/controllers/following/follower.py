@@ -19,7 +19,7 @@ from flota.manager.controllers.following.decisions import Step
 from flota.manager.controllers.following.repository import Repositories
 from flota.manager.controllers.stacks import history, lock
 from flota.manager.controllers.stacks.accepting import Submission
-from flota.manager.controllers.stacks.planning import make_plan, state_of
+from flota.manager.controllers.stacks.planning import make_plan
 from flota.manager.operations import Operation, Operations
 from flota.manager.operations.following import secret_data
 from flota.manager.operations.registries import is_allowed
@@ -136,12 +136,14 @@ class Follower:
         if read.may_pass:
             raise GitError(read.error)
         if read.error:
-            await self._write(stack, lambda status: decisions.failed(status, read.commit, read.error))
+            await self._write(
+                stack, lambda status: decisions.failed(status, read.commit, read.error, read.build_output)
+            )
             return
         await self._resolve(read.stack, op)
         before = decisions.good_revision(history.revisions(self._store, stack.name))
         run = FollowStatus.Run(id=op.new_id(), commit=read.commit, revision=before, built=read.built)
-        run.kept.extend(state_of(self._store, stack.name).services)
+        run.kept.extend(one.spec.annotations.name for one in self._store.services.by("stack", stack.name))
         await self._write(stack, lambda status: _with_run(status, run, outdated=False))
         given = DeployInput(spec=read.stack, prune=spec.prune)
         try:
@@ -203,7 +205,7 @@ class Follower:
         if run is not None and not run.finished:
             return
         revision = self._store.stack_revisions.get(run.revision_id) if run is not None else None
-        services = state_of(self._store, stack.name).services.values()
+        services = self._store.services.by("stack", stack.name)
         is_held = any(one.update_status.paused_by_user for one in services)
         is_ours = own is not None and own.run_id == stack.status.run.id and not is_held
         rollback_id = new_id(self._operations.rng) if is_ours else ""
@@ -214,8 +216,7 @@ class Follower:
 
     async def _check_drift(self, stack: FollowedStack, op: Operation) -> None:
         """A plan is made only when a service has changed since the last one."""
-        status, services = stack.status, state_of(self._store, stack.name).services
-        versions = decisions.versions(services.values())
+        status, versions = stack.status, decisions.versions(self._store.services.by("stack", stack.name))
         if versions == status.drift_checked or any(
             not run.finished for run in self._store.stack_runs.by("stack", stack.name)
         ):

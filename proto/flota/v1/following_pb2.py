@@ -29,7 +29,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x66lota/v1/following.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/stack.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf3\x01\n\nFollowSpec\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\t\x12\r\n\x05paths\x18\x03 \x03(\t\x12(\n\x05\x65very\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\ngit_secret\x18\x05 \x01(\t\x12\x12\n\nage_secret\x18\x06 \x01(\t\x12\x16\n\x0ewebhook_secret\x18\x07 \x01(\t\x12\x17\n\x0fregistry_secret\x18\x08 \x01(\t\x12\x13\n\x0bknown_hosts\x18\t \x01(\t\x12\r\n\x05prune\x18\n \x01(\x08\x12\x12\n\nundo_drift\x18\x0b \x01(\x08\"\xf0\x04\n\x0c\x46ollowStatus\x12-\n\tlooked_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x15\n\rfailed_commit\x18\x05 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x06 \x01(\t\x12\'\n\x03run\x18\x07 \x01(\x0b\x32\x1a.flota.v1.FollowStatus.Run\x12\r\n\x05\x64rift\x18\x08 \x03(\t\x12\x15\n\rdrift_checked\x18\t \x01(\t\x12\x30\n\x05\x62uilt\x18\n \x03(\x0b\x32!.flota.v1.FollowStatus.BuiltEntry\x12\r\n\x05\x61sked\x18\x0b \x01(\x04\x12\x10\n\x08\x61nswered\x18\x0c \x01(\x04\x12\x10\n\x08outdated\x18\r \x01(\x08\x12\x0c\n\x04kept\x18\x0e \x03(\t\x12-\n\tfailed_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x1a\xb8\x01\n\x03Run\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x11\n\tgoes_back\x18\x04 \x01(\x08\x12\x34\n\x05\x62uilt\x18\x05 \x03(\x0b\x32%.flota.v1.FollowStatus.Run.BuiltEntry\x12\x0c\n\x04kept\x18\x06 \x03(\t\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb3\x01\n\rFollowedStack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\"\n\x04spec\x18\x04 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x1e\n\x05owner\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Owner\x12&\n\x06status\x18\x06 \x01(\x0b\x32\x16.flota.v1.FollowStatus\"F\n\x12\x46ollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\"=\n\x13\x46ollowStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"$\n\x14UnfollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x15UnfollowStackResponse\"\x1b\n\x19ListFollowedStacksRequest\"E\n\x1aListFollowedStacksResponse\x12\'\n\x06stacks\x18\x01 \x03(\x0b\x32\x17.flota.v1.FollowedStack\" \n\x10SyncStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x11SyncStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"S\n\x13StackWebhookRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\t\"\x16\n\x14StackWebhookResponse\"\xbe\x02\n\x11ReadCommitRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x17\n\x0fgit_credentials\x18\x03 \x01(\x0c\x12\x16\n\x0e\x61ge_identities\x18\x04 \x01(\x0c\x12\x17\n\x0fregistry_logins\x18\x05 \x01(\x0c\x12\x35\n\x05\x62uilt\x18\x06 \x03(\x0b\x32&.flota.v1.ReadCommitRequest.BuiltEntry\x12\x10\n\x08is_admin\x18\x07 \x01(\x08\x12\x0e\n\x06\x66older\x18\x08 \x01(\t\x12\x16\n\x0eprivate_folder\x18\t \x01(\t\x12\x0e\n\x06socket\x18\n \x01(\t\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xcf\x01\n\x12ReadCommitResponse\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\t\x12\"\n\x05stack\x18\x02 \x01(\x0b\x32\x13.flota.v1.StackSpec\x12\x36\n\x05\x62uilt\x18\x03 \x03(\x0b\x32\'.flota.v1.ReadCommitResponse.BuiltEntry\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08may_pass\x18\x05 \x01(\x08\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x66lota/v1/following.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/stack.proto\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf3\x01\n\nFollowSpec\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x0e\n\x06\x62ranch\x18\x02 \x01(\t\x12\r\n\x05paths\x18\x03 \x03(\t\x12(\n\x05\x65very\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\ngit_secret\x18\x05 \x01(\t\x12\x12\n\nage_secret\x18\x06 \x01(\t\x12\x16\n\x0ewebhook_secret\x18\x07 \x01(\t\x12\x17\n\x0fregistry_secret\x18\x08 \x01(\t\x12\x13\n\x0bknown_hosts\x18\t \x01(\t\x12\r\n\x05prune\x18\n \x01(\x08\x12\x12\n\nundo_drift\x18\x0b \x01(\x08\"\x86\x05\n\x0c\x46ollowStatus\x12-\n\tlooked_at\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\r\n\x05\x65rror\x18\x02 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\t\x12\x10\n\x08revision\x18\x04 \x01(\x04\x12\x15\n\rfailed_commit\x18\x05 \x01(\t\x12\x0f\n\x07\x66\x61ilure\x18\x06 \x01(\t\x12\'\n\x03run\x18\x07 \x01(\x0b\x32\x1a.flota.v1.FollowStatus.Run\x12\r\n\x05\x64rift\x18\x08 \x03(\t\x12\x15\n\rdrift_checked\x18\t \x01(\t\x12\x30\n\x05\x62uilt\x18\n \x03(\x0b\x32!.flota.v1.FollowStatus.BuiltEntry\x12\r\n\x05\x61sked\x18\x0b \x01(\x04\x12\x10\n\x08\x61nswered\x18\x0c \x01(\x04\x12\x10\n\x08outdated\x18\r \x01(\x08\x12\x0c\n\x04kept\x18\x0e \x03(\t\x12-\n\tfailed_at\x18\x0f \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0c\x62uild_output\x18\x10 \x03(\t\x1a\xb8\x01\n\x03Run\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x63ommit\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x04\x12\x11\n\tgoes_back\x18\x04 \x01(\x08\x12\x34\n\x05\x62uilt\x18\x05 \x03(\x0b\x32%.flota.v1.FollowStatus.Run.BuiltEntry\x12\x0c\n\x04kept\x18\x06 \x03(\t\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xb3\x01\n\rFollowedStack\x12\n\n\x02id\x18\x01 \x01(\t\x12\x1c\n\x04meta\x18\x02 \x01(\x0b\x32\x0e.flota.v1.Meta\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\"\n\x04spec\x18\x04 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x1e\n\x05owner\x18\x05 \x01(\x0b\x32\x0f.flota.v1.Owner\x12&\n\x06status\x18\x06 \x01(\x0b\x32\x16.flota.v1.FollowStatus\"F\n\x12\x46ollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\"=\n\x13\x46ollowStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"$\n\x14UnfollowStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x17\n\x15UnfollowStackResponse\"\x1b\n\x19ListFollowedStacksRequest\"E\n\x1aListFollowedStacksResponse\x12\'\n\x06stacks\x18\x01 \x03(\x0b\x32\x17.flota.v1.FollowedStack\" \n\x10SyncStackRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x11SyncStackResponse\x12&\n\x05stack\x18\x01 \x01(\x0b\x32\x17.flota.v1.FollowedStack\"S\n\x13StackWebhookRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\t\x12\r\n\x05token\x18\x04 \x01(\t\"\x16\n\x14StackWebhookResponse\"\xbe\x02\n\x11ReadCommitRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\"\n\x04spec\x18\x02 \x01(\x0b\x32\x14.flota.v1.FollowSpec\x12\x17\n\x0fgit_credentials\x18\x03 \x01(\x0c\x12\x16\n\x0e\x61ge_identities\x18\x04 \x01(\x0c\x12\x17\n\x0fregistry_logins\x18\x05 \x01(\x0c\x12\x35\n\x05\x62uilt\x18\x06 \x03(\x0b\x32&.flota.v1.ReadCommitRequest.BuiltEntry\x12\x10\n\x08is_admin\x18\x07 \x01(\x08\x12\x0e\n\x06\x66older\x18\x08 \x01(\t\x12\x16\n\x0eprivate_folder\x18\t \x01(\t\x12\x0e\n\x06socket\x18\n \x01(\t\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xe5\x01\n\x12ReadCommitResponse\x12\x0e\n\x06\x63ommit\x18\x01 \x01(\t\x12\"\n\x05stack\x18\x02 \x01(\x0b\x32\x13.flota.v1.StackSpec\x12\x36\n\x05\x62uilt\x18\x03 \x03(\x0b\x32\'.flota.v1.ReadCommitResponse.BuiltEntry\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x10\n\x08may_pass\x18\x05 \x01(\x08\x12\x14\n\x0c\x62uild_output\x18\x06 \x03(\t\x1a,\n\nBuiltEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,41 +47,41 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FOLLOWSPEC']._serialized_start=170
   _globals['_FOLLOWSPEC']._serialized_end=413
   _globals['_FOLLOWSTATUS']._serialized_start=416
-  _globals['_FOLLOWSTATUS']._serialized_end=1040
-  _globals['_FOLLOWSTATUS_RUN']._serialized_start=810
-  _globals['_FOLLOWSTATUS_RUN']._serialized_end=994
-  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_start=950
-  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_end=994
-  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_start=950
-  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_end=994
-  _globals['_FOLLOWEDSTACK']._serialized_start=1043
-  _globals['_FOLLOWEDSTACK']._serialized_end=1222
-  _globals['_FOLLOWSTACKREQUEST']._serialized_start=1224
-  _globals['_FOLLOWSTACKREQUEST']._serialized_end=1294
-  _globals['_FOLLOWSTACKRESPONSE']._serialized_start=1296
-  _globals['_FOLLOWSTACKRESPONSE']._serialized_end=1357
-  _globals['_UNFOLLOWSTACKREQUEST']._serialized_start=1359
-  _globals['_UNFOLLOWSTACKREQUEST']._serialized_end=1395
-  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_start=1397
-  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_end=1420
-  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_start=1422
-  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_end=1449
-  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_start=1451
-  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_end=1520
-  _globals['_SYNCSTACKREQUEST']._serialized_start=1522
-  _globals['_SYNCSTACKREQUEST']._serialized_end=1554
-  _globals['_SYNCSTACKRESPONSE']._serialized_start=1556
-  _globals['_SYNCSTACKRESPONSE']._serialized_end=1615
-  _globals['_STACKWEBHOOKREQUEST']._serialized_start=1617
-  _globals['_STACKWEBHOOKREQUEST']._serialized_end=1700
-  _globals['_STACKWEBHOOKRESPONSE']._serialized_start=1702
-  _globals['_STACKWEBHOOKRESPONSE']._serialized_end=1724
-  _globals['_READCOMMITREQUEST']._serialized_start=1727
-  _globals['_READCOMMITREQUEST']._serialized_end=2045
-  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_start=950
-  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_end=994
-  _globals['_READCOMMITRESPONSE']._serialized_start=2048
-  _globals['_READCOMMITRESPONSE']._serialized_end=2255
-  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_start=950
-  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_end=994
+  _globals['_FOLLOWSTATUS']._serialized_end=1062
+  _globals['_FOLLOWSTATUS_RUN']._serialized_start=832
+  _globals['_FOLLOWSTATUS_RUN']._serialized_end=1016
+  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_start=972
+  _globals['_FOLLOWSTATUS_RUN_BUILTENTRY']._serialized_end=1016
+  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_start=972
+  _globals['_FOLLOWSTATUS_BUILTENTRY']._serialized_end=1016
+  _globals['_FOLLOWEDSTACK']._serialized_start=1065
+  _globals['_FOLLOWEDSTACK']._serialized_end=1244
+  _globals['_FOLLOWSTACKREQUEST']._serialized_start=1246
+  _globals['_FOLLOWSTACKREQUEST']._serialized_end=1316
+  _globals['_FOLLOWSTACKRESPONSE']._serialized_start=1318
+  _globals['_FOLLOWSTACKRESPONSE']._serialized_end=1379
+  _globals['_UNFOLLOWSTACKREQUEST']._serialized_start=1381
+  _globals['_UNFOLLOWSTACKREQUEST']._serialized_end=1417
+  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_start=1419
+  _globals['_UNFOLLOWSTACKRESPONSE']._serialized_end=1442
+  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_start=1444
+  _globals['_LISTFOLLOWEDSTACKSREQUEST']._serialized_end=1471
+  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_start=1473
+  _globals['_LISTFOLLOWEDSTACKSRESPONSE']._serialized_end=1542
+  _globals['_SYNCSTACKREQUEST']._serialized_start=1544
+  _globals['_SYNCSTACKREQUEST']._serialized_end=1576
+  _globals['_SYNCSTACKRESPONSE']._serialized_start=1578
+  _globals['_SYNCSTACKRESPONSE']._serialized_end=1637
+  _globals['_STACKWEBHOOKREQUEST']._serialized_start=1639
+  _globals['_STACKWEBHOOKREQUEST']._serialized_end=1722
+  _globals['_STACKWEBHOOKRESPONSE']._serialized_start=1724
+  _globals['_STACKWEBHOOKRESPONSE']._serialized_end=1746
+  _globals['_READCOMMITREQUEST']._serialized_start=1749
+  _globals['_READCOMMITREQUEST']._serialized_end=2067
+  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_start=972
+  _globals['_READCOMMITREQUEST_BUILTENTRY']._serialized_end=1016
+  _globals['_READCOMMITRESPONSE']._serialized_start=2070
+  _globals['_READCOMMITRESPONSE']._serialized_end=2299
+  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_start=972
+  _globals['_READCOMMITRESPONSE_BUILTENTRY']._serialized_end=1016
 # @@protoc_insertion_point(module_scope)

@@ -183,6 +183,7 @@ class FollowStatus(_message.Message):
     OUTDATED_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     FAILED_AT_FIELD_NUMBER: _builtins.int
+    BUILD_OUTPUT_FIELD_NUMBER: _builtins.int
     error: _builtins.str
     """Why the last look led to nothing that should have happened. It is tried again."""
     commit: _builtins.str
@@ -219,6 +220,10 @@ class FollowStatus(_message.Message):
     def failed_at(self) -> _timestamp_pb2.Timestamp:
         """When the run of the last failed commit ended, or its rollback: what failed before is reported as the commit's failure."""
 
+    @_builtins.property
+    def build_output(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The last lines of the build by which `failed_commit` failed."""
+
     def __init__(
         self,
         *,
@@ -237,10 +242,11 @@ class FollowStatus(_message.Message):
         outdated: _builtins.bool = ...,
         kept: _abc.Iterable[_builtins.str] | None = ...,
         failed_at: _timestamp_pb2.Timestamp | None = ...,
+        build_output: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["failed_at", b"failed_at", "looked_at", b"looked_at", "run", b"run"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "asked", b"asked", "built", b"built", "commit", b"commit", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered", b"answered", "asked", b"asked", "build_output", b"build_output", "built", b"built", "commit", b"commit", "drift", b"drift", "drift_checked", b"drift_checked", "error", b"error", "failed_at", b"failed_at", "failed_commit", b"failed_commit", "failure", b"failure", "kept", b"kept", "looked_at", b"looked_at", "outdated", b"outdated", "revision", b"revision", "run", b"run"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -591,6 +597,7 @@ class ReadCommitResponse(_message.Message):
     BUILT_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     MAY_PASS_FIELD_NUMBER: _builtins.int
+    BUILD_OUTPUT_FIELD_NUMBER: _builtins.int
     commit: _builtins.str
     """Empty if nothing could be fetched."""
     error: _builtins.str
@@ -600,6 +607,10 @@ class ReadCommitResponse(_message.Message):
     def stack(self) -> _stack_pb2.StackSpec: ...
     @_builtins.property
     def built(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    @_builtins.property
+    def build_output(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The last lines of a build that failed."""
+
     def __init__(
         self,
         *,
@@ -608,10 +619,11 @@ class ReadCommitResponse(_message.Message):
         built: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         error: _builtins.str = ...,
         may_pass: _builtins.bool = ...,
+        build_output: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stack", b"stack"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "stack", b"stack"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["build_output", b"build_output", "built", b"built", "commit", b"commit", "error", b"error", "may_pass", b"may_pass", "stack", b"stack"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

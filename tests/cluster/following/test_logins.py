@@ -74,13 +74,20 @@ def test_an_operators_build_gets_nothing_of_the_node_or_of_other_builds(make_lab
         first = shop.repository.commit({"compose.yml": compose, "own": "own", "app/Dockerfile": steps})
         assert shop.as_operator("stack", "follow", "shop", "--git", shop.url, "--every", "1s").stderr == ""
         assert shop.flota("exec", "shop_built", "cat", "/seen") == "own"
-        for step in ("RUN --network=host true", f"ADD {shop.url} /copy", f"ADD http{shop.url[3:]} /copy"):
+        on_build = "FROM busybox:latest AS base\nONBUILD RUN --network=host true\nFROM base"
+        for step in ("RUN --network=host true", on_build, f"ADD {shop.url} /copy", f"ADD http{shop.url[3:]} /copy"):
             failure = shop.fails(shop.repository.commit({"app/Dockerfile": f"FROM busybox:latest\n{step}\n"}))
             assert "needs the role admin" in failure
+
+        failing = "FROM busybox:latest\nRUN --mount=type=secret,id=a echo no $((6*7)) $(cat /run/secrets/a); false\n"
+        last = shop.repository.commit({"own": "sesame", "app/Dockerfile": failing})
+        assert "exit status 1" in shop.fails(last)
+        assert "  no 42 ***\n" in shop.as_operator("stack", "sync", "shop").stderr
 
         with dashboard(swarm.lab.nodes["m1"].host) as link, chromium() as browser:
             page = visit(browser, link)
             page.goto("/stacks/shop")
             expect(page.locator("dl.facts")).to_contain_text(first)
-            expect(page.locator("dl.facts .trouble")).to_contain_text("needs the role admin")
+            expect(page.locator("dl.facts .trouble")).to_contain_text("exit status 1")
+            expect(page.locator("dl.facts pre")).to_contain_text("no 42 ***")
             assert not page.errors

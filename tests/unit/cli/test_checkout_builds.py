@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from flota.cli.checkout.builds import _check, _digest
+from flota.cli.checkout.output import BuildOutput
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.builds import Build
 
@@ -29,3 +30,12 @@ def test_the_digest_covers_what_the_list_of_a_dockerfile_elsewhere_lets_in(tmp_p
     before = _digest(one, tmp_path)
     (tmp_path / "app/f").write_text("2")
     assert _digest(one, tmp_path) != before
+
+
+def test_the_output_of_a_build_is_bounded_plain_and_without_secrets() -> None:
+    output = BuildOutput()
+    output.hide(b"sesame\n")
+    output.hide_values(b'TOKEN="open up"\n')
+    for part in (b"line\n" * 100_000, b"\x1b[31mses", b"ame\x1b[0m\x07 and open up\n", b"x" * 1000):
+        output.add(part)
+    assert output.lines() == [*["line"] * 18, "*** and ***", "x" * 200]

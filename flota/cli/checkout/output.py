@@ -1,0 +1,44 @@
+"""The last lines of a build that failed. Everybody who may read logs sees them, so they lack what was encrypted."""
+
+import re
+
+_LINES, _LONGEST_LINE, _KEPT_BYTES = 20, 200, 64 << 10
+# A shorter value is no secret, and would be found in every line.
+_SHORTEST_SECRET = 4
+_COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+# Of a line of an env file, YAML or JSON.
+_VALUE = re.compile(rb"[=:]\s*(.+)")
+
+
+class BuildOutput:
+    """Of the build that runs, or has failed."""
+
+    def __init__(self) -> None:
+        self._tail = bytearray()
+        self._hidden: set[bytes] = set()
+
+    def hide(self, *secrets: bytes) -> None:
+        """Never show a line of these."""
+        lines = (line.strip(b" \t\"',") for secret in secrets for line in secret.splitlines())
+        self._hidden.update(line for line in lines if len(line) >= _SHORTEST_SECRET)
+
+    def hide_values(self, text: bytes) -> None:
+        """For a decrypted file, whose values a build may get as arguments."""
+        self.hide(text, *_VALUE.findall(text))
+
+    def add(self, output: bytes) -> None:
+        self._tail += output
+        if len(self._tail) > 2 * _KEPT_BYTES:
+            # Whole lines: the rest of a secret would not be recognized.
+            self._tail = self._tail[-_KEPT_BYTES:].partition(b"\n")[2]
+
+    def clear(self) -> None:
+        self._tail.clear()
+
+    def lines(self) -> list[str]:
+        tail = bytes(self._tail)
+        for secret in sorted(self._hidden, key=len, reverse=True):
+            tail = tail.replace(secret, b"***")
+        lines = _COLOURS.sub("", tail.decode(errors="replace")).expandtabs().splitlines()
+        shown = ("".join(filter(str.isprintable, line)).rstrip()[:_LONGEST_LINE] for line in lines)
+        return [line for line in shown if line][-_LINES:]
