@@ -54,10 +54,10 @@ def takes_configs(service: Service, task: Task) -> bool:
 
 def is_another(old: TaskSpec, new: TaskSpec) -> bool:
     """Whether running tasks of `old` must be replaced for `new`, apart from changes that concern only their node."""
-    return _comparable(old, new) != _comparable(new, new)
+    return comparable(old, new) != comparable(new, new)
 
 
-def _comparable(spec: TaskSpec, wanted: TaskSpec) -> TaskSpec:
+def comparable(spec: TaskSpec, wanted: TaskSpec) -> TaskSpec:
     """The fields of `spec` that matter to running tasks of a service with the spec `wanted`."""
     copy = TaskSpec()
     copy.CopyFrom(spec)

@@ -99,7 +99,11 @@ class Stability:
         return waiting and not convergence.updating and now - self._start >= _NO_NODE_SECONDS
 
     def _check_stalled(self, left: list[tuple[Convergence, Progress]], now: float) -> None:
-        picture = [(each.service.id, [(line.place, line.state) for line in progress.lines]) for each, progress in left]
+        # The end of a canary is progress, though no replica shows it yet.
+        picture = [
+            (each.service.id, each.service.gate.stage, [(line.place, line.state) for line in progress.lines])
+            for each, progress in left
+        ]
         # Copying a volume takes as long as it takes; a move that fails changes the note.
         copies = any(MOVES_TO in line.note for _, progress in left for line in progress.lines)
         if picture != self._picture or not left or copies:

@@ -30,6 +30,8 @@ _TOLERANCE = 0.1
 _WARM_UP = 10.0
 # A step down removes at most half, and the next follows after this many seconds at the earliest.
 _BETWEEN_STEPS_DOWN = 30.0
+# Seconds without a look, because the leader stalled or its clock was set, after which a window begins anew.
+_LONGEST_GAP = 10.0
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,8 @@ class Wishes:
 
     def add(self, new: Wish, window: float) -> None:
         """Keep it for `window` seconds; and one older wish, which shows that the window is whole."""
+        if self._all and not 0 <= new.at - self._all[-1].at <= _LONGEST_GAP:
+            self._all.clear()
         # Of a run of equal wishes only the first and the last matter.
         if len(self._all) > 1 and all((one.least, one.most) == (new.least, new.most) for one in self._last_two()):
             self._all.pop()

@@ -13,6 +13,7 @@ import structlog
 
 from flota.manager.clock import Clock
 from flota.manager.controllers import autoscaling
+from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
 from flota.manager.operations.load import add_requests, set_scale
 from flota.manager.store import Event, Store, StoreError
 from flota.manager.watch_loop import WatchLoop
@@ -63,6 +64,8 @@ class LoadController(LoadServicer, WatchLoop):
         # Node → the services in its last report.
         self._reported: dict[str, set[str]] = {}
         self._next_look = 0.0
+        # From when on every front door can have reported to this leader.
+        self._heard_by = 0.0
 
     async def ReportLoad(self, request: ReportLoadRequest, context: Any) -> ReportLoadResponse:
         """Raises Unavailable."""
@@ -99,6 +102,7 @@ class LoadController(LoadServicer, WatchLoop):
         return max(_INTERVAL, len(self._store.nodes) * _INTERVAL_PER_NODE)
 
     def _begin(self) -> Iterator[None]:
+        self._heard_by = self._clock.now() + LEADER_FOUND_WITHIN
         self._services.clear()
         self._cpus.clear()
         self._reported.clear()
@@ -129,7 +133,7 @@ class LoadController(LoadServicer, WatchLoop):
         self._next_look = self._clock.now() + _LOOK
         fresh = self._clock.now() - _FRESH_FOR * self._interval
         self._cpus = {task_id: sample for task_id, sample in self._cpus.items() if sample[0] >= fresh}
-        is_partial = any(map(_may_hide_requests, self._store.nodes))
+        is_partial = self._clock.now() < self._heard_by or any(map(_may_hide_requests, self._store.nodes))
         for service_id, known in list(self._services.items()):
             known.rates = {node_id: rate for node_id, rate in known.rates.items() if rate[0] >= fresh}
             try:

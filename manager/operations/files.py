@@ -17,7 +17,7 @@ from flota.manager.access.webhooks import admit_webhook, check_webhook, is_webho
 from flota.manager.controllers.acme.facts import read
 from flota.manager.controllers.acme.settings import read_binding
 from flota.manager.operations.backup_targets import check_not_of_target
-from flota.manager.operations.in_use import check_unused
+from flota.manager.operations.in_use import check_unused, held_at_gate
 from flota.manager.operations.lookup import find
 from flota.manager.operations.notifiers import check_secret_unused
 from flota.manager.operations.operation import Operation, check_version
@@ -142,6 +142,7 @@ def remove_file(tx: Transaction, op: Operation, kind: Kind[M], reference: str) -
     _check_owner(tx, op.caller_in(tx), kind.word, found.spec.annotations)
     check_secret_unused(tx, found.id)
     users = [*tx.services.by(kind.word, found.id), *routed_with(tx.services, kind.word, found)]
+    users += [one for one in held_at_gate(tx, kind.word, found.id) if one not in users]
     check_unused(kind.word, name, found.id, users, op.claims)
     if isinstance(found, Secret):
         check_not_of_target(tx, found)

@@ -3,8 +3,10 @@
 from collections.abc import Sequence
 
 from flota.manager.operations.claims import Claims
+from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.objects_pb2 import Service
+from flota.v1.task_states import is_replica, is_wanted
 
 _NAMED = 10
 
@@ -18,3 +20,9 @@ def check_unused(word: str, name: str, id: str, users: Sequence[Service], claims
         raise FailedPrecondition(f"{word} {name} is in use by {plural} {', '.join(names[:_NAMED])}{more}")
     if claims.is_held(id):
         raise FailedPrecondition(f"{word} {name} is in use by a service that is being created or updated")
+
+
+def held_at_gate(tx: Transaction, word: str, id: str) -> list[Service]:
+    """Services whose old version needs this secret or config for restarts, while the new one has yet to pass."""
+    ids = {task.service_id for task in tx.tasks.by(word, id) if is_replica(task) and is_wanted(task)}
+    return [service for service in map(tx.services.get, sorted(ids)) if service is not None and service.gate.stage]

@@ -1,10 +1,15 @@
 """Store what follows from a service's load, inside a transaction. No spec changes, so nothing is judged or audited."""
 
+import copy
+
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import note
+from flota.manager.orchestrator.gate_status import is_closed, is_new_version
 from flota.manager.store import Transaction
 from flota.specs import canaries
+from flota.specs.errors import SpecError
 from flota.specs.replicas import replicas_of
+from flota.specs.rules.service import check_service
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 
@@ -34,6 +39,28 @@ def keep_scale(changed: Service, stored: Service) -> None:
     """For a service that gets another spec: autoscaling goes on, or begins, with the number that it has."""
     if changed.spec.autoscale.max_replicas:
         changed.scale.replicas = replicas_of(stored)
+
+
+def scale_rollback_target(changed: Service, stored: Service) -> None:
+    """For a service whose update is unfinished: a scaling meanwhile is for the load, and holds for the old version too.
+
+    Outside a gate this is so only for autoscaling: as in Swarm, a rollback undoes `service scale`.
+    """
+    old, new = stored.spec, changed.spec
+    is_scaled = old.autoscale != new.autoscale or (is_closed(stored) and old.replicated != new.replicated)
+    if not is_scaled or is_new_version(old, new):
+        return
+    target = copy.deepcopy(changed.previous_spec)
+    target.replicated.CopyFrom(new.replicated)
+    target.ClearField("autoscale")
+    if new.HasField("autoscale"):
+        target.autoscale.CopyFrom(new.autoscale)
+    try:
+        check_service(target)
+    except SpecError:
+        # The old version lacks the route or the reservation that the target needs.
+        return
+    changed.previous_spec.CopyFrom(target)
 
 
 def add_requests(tx: Transaction, service_id: str, counts: Gate) -> None:

@@ -14,6 +14,7 @@ from flota.manager.operations.operation import Operation
 from flota.manager.operations.registries import check_registry_allowed
 from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.signatures import Unproven, needing_signatures
+from flota.manager.orchestrator.gate_status import has_not_passed
 from flota.manager.store import Transaction
 from flota.rpc.errors import FlotaError
 from flota.specs.rules.images import same_registry
@@ -41,6 +42,8 @@ def rollback_refusal(tx: Transaction, service: Service) -> str:
     """Why the service cannot go back to its previous spec; empty if it can."""
     if not service.HasField("previous_spec"):
         return "it has no previous spec that this swarm allows"
+    if has_not_passed(service, service.previous_spec):
+        return "its previous version has not passed its release command or canary"
     target = copy.deepcopy(service.previous_spec)
     if gone := _removed_reference(tx, target):
         return f"{gone} was removed"

@@ -14,7 +14,7 @@ from flota.manager.clock import seconds, timestamp
 from flota.manager.operations import runs
 from flota.manager.operations.admission import check_known_to_all, check_ports_free
 from flota.manager.operations.backup_targets import require_targets
-from flota.manager.operations.load import keep_scale
+from flota.manager.operations.load import keep_scale, scale_rollback_target
 from flota.manager.operations.logins import login_for
 from flota.manager.operations.lookup import find
 from flota.manager.operations.operation import Operation, check_version
@@ -88,7 +88,7 @@ def update_service(
     """Give a service another spec; the same spec resumes a paused update, and otherwise changes nothing.
 
     `as_given` comes from Docker's API, which shows every update: that one is noted, but the target of a rollback stays.
-    `goes_back`: the spec has run before, and passes no gate.
+    `goes_back`: the spec is of an earlier revision, and meets the gate only if it has not passed it then.
 
     Raises what `create_service` raises, OutOfSequence, Unsupported (another name or mode), FailedPrecondition.
     """
@@ -120,7 +120,7 @@ def update_service(
     if changed.spec != stored.spec:
         _begin_update(tx, op, changed, stored)
         _note_follower(tx, op, changed, stored)
-        if goes_back:
+        if goes_back and not gate_status.has_not_passed(stored, changed.spec):
             update_status.leave_gate(changed)
         elif gate_status.is_new_version(stored.spec, changed.spec):
             gate_status.close(changed)
@@ -223,7 +223,9 @@ def _begin_update(tx: Transaction, op: Operation, changed: Service, stored: Serv
     changed.ClearField("asleep_since")
     changed.ClearField("repeated_spec_version")
     keep_scale(changed, stored)
-    if not _keeps_rollback_target(tx, op, changed.spec, stored):
+    if _keeps_rollback_target(tx, op, changed.spec, stored):
+        scale_rollback_target(changed, stored)
+    else:
         changed.previous_spec.CopyFrom(stored.spec)
         changed.previous_spec_version.CopyFrom(stored.spec_version)
     if has_unsigned_target(tx, op, changed):
@@ -251,7 +253,10 @@ def _keeps_rollback_target(tx: Transaction, op: Operation, spec: ServiceSpec, st
 def roll_back_service(
     tx: Transaction, op: Operation, reference: str, revision: int = 0, version: Version | None = None
 ) -> Service:
-    """Return to the previous spec, or to a numbered revision. It is checked like an update, and raises the same."""
+    """Return to the previous spec, or to a numbered revision. It is checked like an update, and raises the same.
+
+    To a version that has not passed its release command or canary, it is an update.
+    """
     stored = _stored(tx, op, "UpdateService", reference)
     name = stored.spec.annotations.name
     check_version(f"service {name}", runs.based_on(stored, version), stored.meta.version)
@@ -269,6 +274,8 @@ def roll_back_service(
         raise FailedPrecondition(f"service {name} has no previous spec to go back to")
     earlier = changed.spec.SerializeToString(deterministic=True)
     _complete(tx, op, changed.spec, stored.spec)
+    if gate_status.has_not_passed(stored, changed.spec):
+        return update_service(tx, op, stored.id, changed.spec)
     _admit(tx, op, changed, stored)
     if changed.spec.SerializeToString(deterministic=True) != earlier:
         # A secret was created anew under its name, say: tasks that are left of that revision are not current.

@@ -4,13 +4,18 @@ A new version passes the gate before its update begins: first the release comman
 (canary.py). Meanwhile the service's update counts as under way, and its replicas keep the old version.
 """
 
+import hashlib
+
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator import update_status
 from flota.manager.orchestrator.decision_log import UPDATE, note
-from flota.specs.service_tasks import is_another
+from flota.specs.service_tasks import comparable, is_another
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
+
+# More than the revisions that a service or a stack keeps.
+_MOST_UNPASSED = 20
 
 
 def is_closed(service: Service) -> bool:
@@ -30,8 +35,35 @@ def close(service: Service) -> None:
     """For a service that is being given a new version: that has to pass what its spec asks for."""
     spec = service.spec
     stage = Gate.STAGE_RELEASE if spec.release.command else Gate.STAGE_CANARY if spec.canary.steps else Gate.STAGE_OPEN
-    if stage or service.HasField("gate"):
-        service.gate.CopyFrom(Gate(stage=stage, attempt=service.gate.attempt + 1))
+    if not stage and not service.HasField("gate"):
+        return
+    digest, unpassed = _digest(spec), _other_unpassed(service)
+    # An update may return to the version that the replicas still have.
+    is_previous = service.HasField("previous_spec") and _digest(service.previous_spec) == digest
+    if stage and (not is_previous or digest in service.gate.unpassed):
+        unpassed.append(digest)
+    service.gate.CopyFrom(Gate(stage=stage, attempt=service.gate.attempt + 1, unpassed=unpassed[-_MOST_UNPASSED:]))
+
+
+def has_not_passed(service: Service, spec: ServiceSpec) -> bool:
+    """Whether the version in `spec` came to the service's gate, and failed or was given up there, or still waits."""
+    return bool(service.gate.unpassed) and _digest(spec) in service.gate.unpassed
+
+
+def _other_unpassed(service: Service) -> list[str]:
+    own = _digest(service.spec)
+    return [digest for digest in service.gate.unpassed if digest != own]
+
+
+def _digest(spec: ServiceSpec) -> str:
+    """The same for a version when it comes back: with secrets that were made anew, or after a restart."""
+    task = comparable(spec.task, spec.task)
+    task.force_update = 0
+    for secret in task.container.secrets:
+        secret.secret_id = ""
+    for config in task.container.configs:
+        config.config_id = ""
+    return hashlib.sha256(task.SerializeToString(deterministic=True)).hexdigest()[:16]
 
 
 def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
@@ -44,6 +76,7 @@ def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
         note(changed, UPDATE, verdict, now)
     if step >= len(service.spec.canary.steps):
         gate.stage, gate.percent = Gate.STAGE_OPEN, 0
+        gate.unpassed[:] = _other_unpassed(service)
         # The update's deadlines count from here.
         changed.update_status.resumed_at.CopyFrom(timestamp(now))
     else:

@@ -19,6 +19,7 @@ from flota.manager.orchestrator import standby
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import MOVE, short
 from flota.manager.orchestrator.leaving import is_moved, starts_first
+from flota.manager.orchestrator.own_spec import awaits_gate
 from flota.manager.orchestrator.restart import (
     ended_by_itself,
     ran_for,
@@ -65,7 +66,9 @@ def advance(service: Service, live: list[Slot], world: World, decision: Decision
         (slot, task)
         for slot in live
         for task in slot.live
-        if slot.key not in paired and is_moved(service, task, world.tables)
+        if slot.key not in paired
+        and is_moved(service, task, world.tables)
+        and not awaits_gate(service, task, world.tables)
     ]
     groups = {
         slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is off: {task.status.error}", MOVE)

@@ -59,6 +59,16 @@ def version_for(service: Service, task: Task, tables: ReadTables) -> Service:
     return former
 
 
+def awaits_gate(service: Service, task: Task, tables: ReadTables) -> bool:
+    """Whether `task` can have no successor now: its version cannot be made again, and the new one has yet to pass."""
+    return (
+        bool(service.gate.stage)
+        and task.spec != service.spec.task
+        and is_outdated(service, task, tables.nodes.get(task.node_id))
+        and version_for(service, task, tables) is service
+    )
+
+
 def version_for_new_slots(service: Service, tables: ReadTables) -> Service | None:
     """The service from which further replicas are made: the old version while the new one has to pass its gate.
 
@@ -68,8 +78,7 @@ def version_for_new_slots(service: Service, tables: ReadTables) -> Service | Non
         return service
     tasks = (task for task in tables.tasks.by("service", service.id) if is_replica(task))
     old = max(tasks, key=lambda task: (task.spec_version == service.previous_spec_version, serves(task)), default=None)
-    version = version_for(service, old, tables) if old is not None else service
-    return None if version is service else version
+    return None if old is None or awaits_gate(service, old, tables) else version_for(service, old, tables)
 
 
 def _host_ports(endpoint: EndpointSpec) -> list[PortConfig]:

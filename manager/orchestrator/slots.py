@@ -15,7 +15,7 @@ from flota.manager.orchestrator import lost_nodes
 from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.leaving import is_moved, leaves_with_its_volume
-from flota.manager.orchestrator.own_spec import version_for
+from flota.manager.orchestrator.own_spec import awaits_gate, version_for
 from flota.manager.orchestrator.restart import (
     may_start_at,
     no_restart_in_words,
@@ -227,6 +227,8 @@ def reconcile(service: Service, slot: Slot, world: World, decision: Decision) ->
             busy = True
             decision.wake(at)
         elif has_ended(task, world):
+            if awaits_gate(service, task, world.tables):
+                continue
             if waits(task, world.now):
                 decision.wake(task.not_before.seconds + task.not_before.nanos / 1e9)
                 continue

@@ -114,7 +114,8 @@ def resumed(service: Service, now: float) -> Service:
         status.failure = status.failed_task_id = ""
         status.ClearField("prefetch")
         if service.gate.stage:
-            changed.gate.CopyFrom(Gate(stage=service.gate.stage, attempt=service.gate.attempt + 1))
+            gate = service.gate
+            changed.gate.CopyFrom(Gate(stage=gate.stage, attempt=gate.attempt + 1, unpassed=gate.unpassed))
     status.paused_by_user = False
     return changed
 

@@ -96,7 +96,8 @@ async def change(
     history = await options.history(session, request.service_id)
     answer = await session.control.UpdateService(request)
     options.tell(answer.service, shown, [*warnings, *answer.warnings])
-    await options.wait(session, [answer.service], history, rollback_wanted)
+    # A rollback to a version that has yet to pass its gate is an update, and may be rolled back itself.
+    await options.wait(session, [answer.service], history, rollback_wanted and not answer.service.gate.stage)
 
 
 async def change_each(

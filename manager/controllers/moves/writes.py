@@ -9,6 +9,7 @@ from flota.manager.controllers.moves.decide import Action, decide, homes_in
 from flota.manager.controllers.moves.groups import Group, group_of, is_wanted
 from flota.manager.controllers.moves.targets import name_of
 from flota.manager.orchestrator.decision_log import MOVE, note, short
+from flota.manager.orchestrator.own_spec import awaits_gate
 from flota.manager.orchestrator.restart import schedule
 from flota.manager.orchestrator.slots import World, successor_of
 from flota.manager.orchestrator.tasks import serves, wanted
@@ -63,6 +64,8 @@ def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> No
         service = tx.services.get(task.service_id)
         # A job's orchestrator makes its own tasks.
         if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in has_successor:
+            continue
+        if awaits_gate(service, task, tx):
             continue
         has_successor.add((task.service_id, task.slot))
         ready, told = TaskState.TASK_STATE_READY, f"replaces {short(task.id)}: {why}"

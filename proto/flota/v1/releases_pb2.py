@@ -28,7 +28,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/releases.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"L\n\rReleaseConfig\x12\x0f\n\x07\x63ommand\x18\x01 \x03(\t\x12*\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xf7\x02\n\x0c\x43\x61naryConfig\x12*\n\x05steps\x18\x01 \x03(\x0b\x32\x1b.flota.v1.CanaryConfig.Step\x12\x19\n\x0cmin_requests\x18\x02 \x01(\rH\x00\x88\x01\x01\x12.\n\x07too_few\x18\x03 \x01(\x0e\x32\x1d.flota.v1.CanaryConfig.TooFew\x12\x17\n\nmax_errors\x18\x04 \x01(\x01H\x01\x88\x01\x01\x12\x18\n\x0bmax_latency\x18\x05 \x01(\x01H\x02\x88\x01\x01\x1a\x44\n\x04Step\x12\x0f\n\x07percent\x18\x01 \x01(\r\x12+\n\x08\x64uration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"G\n\x06TooFew\x12\x11\n\rTOO_FEW_PAUSE\x10\x00\x12\x14\n\x10TOO_FEW_CONTINUE\x10\x01\x12\x14\n\x10TOO_FEW_ROLLBACK\x10\x02\x42\x0f\n\r_min_requestsB\r\n\x0b_max_errorsB\x0e\n\x0c_max_latency\"B\n\rRequestCounts\x12\x10\n\x08requests\x18\x01 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x02 \x01(\x04\x12\x0f\n\x07seconds\x18\x03 \x01(\x01\"\xdc\x02\n\x04Gate\x12#\n\x05stage\x18\x01 \x01(\x0e\x32\x14.flota.v1.Gate.Stage\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x04\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04step\x18\x04 \x01(\r\x12\x31\n\rcounted_since\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07percent\x18\x06 \x01(\r\x12\'\n\x06\x63\x61nary\x18\x07 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12)\n\x08\x62\x61seline\x18\x08 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12\x0f\n\x07verdict\x18\t \x01(\t\"<\n\x05Stage\x12\x0e\n\nSTAGE_OPEN\x10\x00\x12\x11\n\rSTAGE_RELEASE\x10\x01\x12\x10\n\x0cSTAGE_CANARY\x10\x02\"\xa9\x01\n\tAutoscale\x12\x19\n\x0cmin_replicas\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x0cmax_replicas\x18\x02 \x01(\x04\x12\x12\n\ntarget_cpu\x18\x03 \x01(\x01\x12\x17\n\x0ftarget_requests\x18\x04 \x01(\x01\x12-\n\ndown_after\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationB\x0f\n\r_min_replicas\"\xa2\x01\n\x0bScaleStatus\x12\x10\n\x08replicas\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12-\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1c.flota.v1.ScaleStatus.Change\x1a\x42\n\x06\x43hange\x12&\n\x02\x61t\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08replicas\x18\x02 \x01(\x04\"7\n\x0b\x46ollowImage\x12(\n\x05\x65very\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\"v\n\rFollowedImage\x12\x1e\n\x05owner\x18\x01 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\r\n\x05tried\x18\x02 \x01(\t\x12\'\n\x0cspec_version\x18\x03 \x01(\x0b\x32\x11.flota.v1.Version\x12\r\n\x05\x65rror\x18\x04 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x66lota/v1/releases.proto\x12\x08\x66lota.v1\x1a\x14\x66lota/v1/types.proto\x1a\x14\x66lota/v1/users.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"L\n\rReleaseConfig\x12\x0f\n\x07\x63ommand\x18\x01 \x03(\t\x12*\n\x07timeout\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"\xf7\x02\n\x0c\x43\x61naryConfig\x12*\n\x05steps\x18\x01 \x03(\x0b\x32\x1b.flota.v1.CanaryConfig.Step\x12\x19\n\x0cmin_requests\x18\x02 \x01(\rH\x00\x88\x01\x01\x12.\n\x07too_few\x18\x03 \x01(\x0e\x32\x1d.flota.v1.CanaryConfig.TooFew\x12\x17\n\nmax_errors\x18\x04 \x01(\x01H\x01\x88\x01\x01\x12\x18\n\x0bmax_latency\x18\x05 \x01(\x01H\x02\x88\x01\x01\x1a\x44\n\x04Step\x12\x0f\n\x07percent\x18\x01 \x01(\r\x12+\n\x08\x64uration\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\"G\n\x06TooFew\x12\x11\n\rTOO_FEW_PAUSE\x10\x00\x12\x14\n\x10TOO_FEW_CONTINUE\x10\x01\x12\x14\n\x10TOO_FEW_ROLLBACK\x10\x02\x42\x0f\n\r_min_requestsB\r\n\x0b_max_errorsB\x0e\n\x0c_max_latency\"B\n\rRequestCounts\x12\x10\n\x08requests\x18\x01 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x02 \x01(\x04\x12\x0f\n\x07seconds\x18\x03 \x01(\x01\"\xee\x02\n\x04Gate\x12#\n\x05stage\x18\x01 \x01(\x0e\x32\x14.flota.v1.Gate.Stage\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\x04\x12)\n\x05since\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0c\n\x04step\x18\x04 \x01(\r\x12\x31\n\rcounted_since\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0f\n\x07percent\x18\x06 \x01(\r\x12\'\n\x06\x63\x61nary\x18\x07 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12)\n\x08\x62\x61seline\x18\x08 \x01(\x0b\x32\x17.flota.v1.RequestCounts\x12\x0f\n\x07verdict\x18\t \x01(\t\x12\x10\n\x08unpassed\x18\n \x03(\t\"<\n\x05Stage\x12\x0e\n\nSTAGE_OPEN\x10\x00\x12\x11\n\rSTAGE_RELEASE\x10\x01\x12\x10\n\x0cSTAGE_CANARY\x10\x02\"\xa9\x01\n\tAutoscale\x12\x19\n\x0cmin_replicas\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x0cmax_replicas\x18\x02 \x01(\x04\x12\x12\n\ntarget_cpu\x18\x03 \x01(\x01\x12\x17\n\x0ftarget_requests\x18\x04 \x01(\x01\x12-\n\ndown_after\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationB\x0f\n\r_min_replicas\"\xa2\x01\n\x0bScaleStatus\x12\x10\n\x08replicas\x18\x01 \x01(\x04\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12-\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x1c.flota.v1.ScaleStatus.Change\x1a\x42\n\x06\x43hange\x12&\n\x02\x61t\x18\x01 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08replicas\x18\x02 \x01(\x04\"7\n\x0b\x46ollowImage\x12(\n\x05\x65very\x18\x01 \x01(\x0b\x32\x19.google.protobuf.Duration\"v\n\rFollowedImage\x12\x1e\n\x05owner\x18\x01 \x01(\x0b\x32\x0f.flota.v1.Owner\x12\r\n\x05tried\x18\x02 \x01(\t\x12\'\n\x0cspec_version\x18\x03 \x01(\x0b\x32\x11.flota.v1.Version\x12\r\n\x05\x65rror\x18\x04 \x01(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,17 +46,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REQUESTCOUNTS']._serialized_start=602
   _globals['_REQUESTCOUNTS']._serialized_end=668
   _globals['_GATE']._serialized_start=671
-  _globals['_GATE']._serialized_end=1019
-  _globals['_GATE_STAGE']._serialized_start=959
-  _globals['_GATE_STAGE']._serialized_end=1019
-  _globals['_AUTOSCALE']._serialized_start=1022
-  _globals['_AUTOSCALE']._serialized_end=1191
-  _globals['_SCALESTATUS']._serialized_start=1194
-  _globals['_SCALESTATUS']._serialized_end=1356
-  _globals['_SCALESTATUS_CHANGE']._serialized_start=1290
-  _globals['_SCALESTATUS_CHANGE']._serialized_end=1356
-  _globals['_FOLLOWIMAGE']._serialized_start=1358
-  _globals['_FOLLOWIMAGE']._serialized_end=1413
-  _globals['_FOLLOWEDIMAGE']._serialized_start=1415
-  _globals['_FOLLOWEDIMAGE']._serialized_end=1533
+  _globals['_GATE']._serialized_end=1037
+  _globals['_GATE_STAGE']._serialized_start=977
+  _globals['_GATE_STAGE']._serialized_end=1037
+  _globals['_AUTOSCALE']._serialized_start=1040
+  _globals['_AUTOSCALE']._serialized_end=1209
+  _globals['_SCALESTATUS']._serialized_start=1212
+  _globals['_SCALESTATUS']._serialized_end=1374
+  _globals['_SCALESTATUS_CHANGE']._serialized_start=1308
+  _globals['_SCALESTATUS_CHANGE']._serialized_end=1374
+  _globals['_FOLLOWIMAGE']._serialized_start=1376
+  _globals['_FOLLOWIMAGE']._serialized_end=1431
+  _globals['_FOLLOWEDIMAGE']._serialized_start=1433
+  _globals['_FOLLOWEDIMAGE']._serialized_end=1551
 # @@protoc_insertion_point(module_scope)

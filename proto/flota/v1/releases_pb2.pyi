@@ -202,6 +202,7 @@ class Gate(_message.Message):
     CANARY_FIELD_NUMBER: _builtins.int
     BASELINE_FIELD_NUMBER: _builtins.int
     VERDICT_FIELD_NUMBER: _builtins.int
+    UNPASSED_FIELD_NUMBER: _builtins.int
     stage: Global___Gate.Stage.ValueType
     attempt: _builtins.int
     """Rises with each version, and when a failed one is tried again. Tasks of other attempts say nothing."""
@@ -223,6 +224,10 @@ class Gate(_message.Message):
     def canary(self) -> Global___RequestCounts: ...
     @_builtins.property
     def baseline(self) -> Global___RequestCounts: ...
+    @_builtins.property
+    def unpassed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Digests of the newest versions that came to the gate and have not passed it. No rollback takes them past it."""
+
     def __init__(
         self,
         *,
@@ -235,10 +240,11 @@ class Gate(_message.Message):
         canary: Global___RequestCounts | None = ...,
         baseline: Global___RequestCounts | None = ...,
         verdict: _builtins.str = ...,
+        unpassed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["baseline", b"baseline", "canary", b"canary", "counted_since", b"counted_since", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "baseline", b"baseline", "canary", b"canary", "counted_since", b"counted_since", "percent", b"percent", "since", b"since", "stage", b"stage", "step", b"step", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempt", b"attempt", "baseline", b"baseline", "canary", b"canary", "counted_since", b"counted_since", "percent", b"percent", "since", b"since", "stage", b"stage", "step", b"step", "unpassed", b"unpassed", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -126,3 +126,43 @@ async def test_requests_that_go_from_door_to_door_count_once(world: Weather) -> 
         web.door = f"door{turn % 3}"
         await asyncio.sleep(6)
     assert not web.service.scale.changes
+
+
+@story(3)
+async def test_growing_does_not_supersede_an_update(world: Weather) -> None:
+    web = await running(world, **REQUESTS, update_delay="30s")
+    await web.update(image="app:2")
+    await asyncio.sleep(5)
+    version, began = web.service.spec_version, web.service.update_status.started_at
+    web.rate = 250
+    await asyncio.sleep(90)
+    status = web.service.update_status
+    assert (web.service.spec_version, status.started_at, status.state) == (version, began, status.STATE_COMPLETED)
+    assert web.replicas() == {"app:2": 5}
+
+
+@story(3)
+async def test_a_new_leader_takes_doors_that_have_yet_to_report_for_busy(world: Weather) -> None:
+    web = await running(world, **REQUESTS, scale_down_after="3s")
+    web.rate = 500
+    await asyncio.sleep(10)
+    web.rate = 0
+    web.change_leader()
+    await asyncio.sleep(25)
+    assert replicas_of(web.service) == 10
+    await asyncio.sleep(60)
+    assert replicas_of(web.service) == 2
+
+
+@story(3)
+async def test_time_in_which_the_leader_stalled_is_no_time_of_low_load(world: Weather) -> None:
+    web = await running(world, **REQUESTS)
+    web.rate = 500
+    await asyncio.sleep(60)
+    web.rate = 100
+    await asyncio.sleep(10)
+    world.stall_leader(600)
+    await asyncio.sleep(280)
+    assert replicas_of(web.service) == 10
+    await asyncio.sleep(120)
+    assert replicas_of(web.service) == 2

@@ -7,6 +7,7 @@ import pytest
 
 from flota.manager.controllers.notifications.conditions import look
 from flota.manager.operations import following, notifiers
+from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
 from flota.v1.local_pb2 import ResolveImageResponse
 from tests.simulation.orchestration.followed import digest, followed
@@ -169,3 +170,27 @@ async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
         world.servers.image = ResolveImageResponse(digest=digest("an id"), media_type=config)
         await asyncio.sleep(400)
         assert (world.task_ids("web"), bool(world.service("shop_web").followed_image.error)) == (tasks, True)
+
+
+@story
+async def test_a_canary_may_take_longer_than_a_deploy_may_stand_still():
+    async with followed() as world:
+        more = "x-flota: {routes: [web.test], canary: '10%:20m', canary_too_few: continue}"
+        await world.follow(shop(1, more))
+        await world.push(shop(2, more))
+        assert world.state == ("deploying", "c1")
+        await asyncio.sleep(1300)
+        assert (world.state, world.container().env) == (("synced", "c2"), ["V=2"])
+
+
+@story
+async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
+    async with followed() as world:
+        more = "x-flota: {routes: [web.test], replicas_max: 9, target_requests: 10}"
+        await world.follow(shop(1, more), undo_drift=True)
+        await world.store.update(lambda tx: set_scale(tx, world.service("shop_web"), 4, "load", world.clock.now()))
+        await asyncio.sleep(200)
+        assert (world.state, len(world.deploys())) == (("synced", "c1"), 1)
+        await world.push(shop(2, more))
+        await world.push(shop("bad", more))
+        assert (world.state, len(world.task_ids("web"))) == (("failed", "c2"), 4)

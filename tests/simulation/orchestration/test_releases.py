@@ -183,7 +183,7 @@ async def test_a_held_canary_keeps_both_versions_through_crashes_drains_and_lost
         else web.do(services.roll_back_service, web.id)
     )
     await asyncio.sleep(60)
-    assert (web.replicas(), web.canaries()) == ({"app:2": 4} if end == "promote" else {"app:1": 3}, [])
+    assert (web.replicas(), web.canaries()) == ({"app:2" if end == "promote" else "app:1": 4}, [])
 
 
 @story(3)

@@ -7,7 +7,7 @@ import pytest
 
 from flota.door.configuration import backend_name
 from flota.door.model import Target
-from flota.door.traffic import Traffic
+from flota.door.traffic import Traffic, counters
 from flota.specs.canaries import fault_of
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 from flota.v1.routes_pb2 import HttpRoute
@@ -64,3 +64,11 @@ def test_the_door_counts_from_when_it_measures_and_across_its_processes():
     assert count(1, old=(5090, 70), new=(8, 2)) == [(90, 10, 2)]
     assert count(2, old=(9, 0), new=(0, 1)) == [(9, 1, 1)]
     assert count(2, old=(9, 0), new=(0, 1)) == []
+
+
+def test_errors_are_5xx_failed_connections_and_retries_but_not_4xx():
+    header = (
+        "# pxname,svname,stot,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,hrsp_other,wretr,wredis,econ,eresp,rtime"
+    )
+    ((_, found),) = counters(f"{header}\nweb,task,331,0,200,0,100,1,0,2,4,8,16,0", ["web"])
+    assert (found.arrived, found.requests, found.errors) == (325, 331, 31)
