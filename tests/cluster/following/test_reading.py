@@ -42,8 +42,12 @@ def read(tmp_path: Path, monkeypatch):
 
         do_POST = do_GET
 
-    def commit_and_read(files, login=b"ci:token\n"):
-        Repository(tmp_path / "shop").commit(files)
+    def commit_and_read(files, login=b"ci:token\n", submodule=""):
+        repository = Repository(tmp_path / "shop")
+        repository.commit(files)
+        if submodule:
+            repository.git("update-index", "--add", "--cacheinfo", f"160000,{'1' * 40},{submodule}")
+            repository.git("commit", "--quiet", "--message=submodule")
         spec = FollowSpec(url=f"http://127.0.0.1:{server.server_port}/shop", branch="main", paths=["compose.yml"])
         request = ReadCommitRequest(name="shop", spec=spec, git_credentials=login, age_identities=str(KEY).encode())
         for field in ("folder", "private_folder"):
@@ -99,6 +103,11 @@ def test_links_and_includes_within_the_repository_are_followed(read):
         "part/link": Path("../v"),
     }
     assert read({**files, "v": "A=1\n"}).stack.services[0].task.container.env == ["A=1"]
+
+
+@pytest.mark.parametrize("key", ["env_file: [{path: lib/env, required: false}]", "build: ."])
+def test_what_needs_a_submodule_is_refused_and_not_deployed_without_it(read, key):
+    assert "not fetched" in read({"compose.yml": WEB % key, "Dockerfile": "FROM scratch"}, submodule="lib").error
 
 
 def test_a_wrong_login_is_not_the_commits_fault(read):

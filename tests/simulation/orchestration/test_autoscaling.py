@@ -1,6 +1,7 @@
 """Replicas that follow the load (docs/autoscaling.md): stories with the real controller, and days of load."""
 
 import asyncio
+import copy
 import math
 from random import Random
 
@@ -10,7 +11,7 @@ from flota.manager.clock import timestamp
 from flota.manager.controllers import autoscaling
 from flota.manager.operations import services
 from flota.specs.replicas import replicas_of
-from flota.v1.objects_pb2 import Service
+from flota.v1.objects_pb2 import Service, Task
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.test_silence import story
 from tests.simulation.orchestration.weather import Weather
@@ -166,3 +167,36 @@ async def test_time_in_which_the_leader_stalled_is_no_time_of_low_load(world: We
     assert replicas_of(web.service) == 10
     await asyncio.sleep(120)
     assert replicas_of(web.service) == 2
+
+
+@pytest.mark.parametrize(
+    ("requests", "cpus", "state", "wanted"),
+    [
+        pytest.param(219, 0.1, {}, (4, 4), id="within a tenth"),
+        pytest.param(230, 0.1, {}, (5, 5), id="requests need more"),
+        pytest.param(50, 1.0, {}, (8, 8), id="CPU needs more"),
+        pytest.param(50, 1.0, {"unready": True}, (1, 4), id="unready tasks"),
+    ],
+)
+def test_what_four_replicas_wish_for(requests, cpus, state, wanted) -> None:
+    service = Service(scale={"replicas": 4})
+    service.spec.task.resources.reservations.nano_cpus = 10**9
+    target = service.spec.autoscale
+    target.max_replicas, target.target_requests, target.target_cpu = 30, 50, 50
+    runs = "TASK_STATE_RUNNING"
+    tasks = [Task(slot=slot, desired_state=runs, status={"state": runs, **state}) for slot in range(1, 5)]
+    wish = autoscaling.wish(service, tasks, autoscaling.Load(requests, False, lambda _: cpus), 1000)
+    assert (wish.least, wish.most) == wanted
+
+
+@story(3)
+async def test_shrinking_removes_an_unready_task_first(world: Weather) -> None:
+    web = await running(world, **REQUESTS)
+    web.rate = 150
+    await asyncio.sleep(20)
+    first = copy.deepcopy(min(world.up(web.id), key=lambda task: task.slot))
+    first.status.unready = True
+    await world.store.update(lambda tx: tx.update(first))
+    web.rate = 100
+    await asyncio.sleep(340)
+    assert {one.task.slot for one in world.programs(web.id)} == {2, 3}

@@ -194,3 +194,32 @@ async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
         await world.push(shop(2, more))
         await world.push(shop("bad", more))
         assert (world.state, len(world.task_ids("web"))) == (("failed", "c2"), 4)
+
+
+@story
+async def test_a_dead_node_holds_up_neither_a_commit_nor_an_image():
+    async with followed() as world:
+        more = f"deploy: {{mode: global}}, {FOLLOWS}"
+        await world.follow(shop(1, more))
+        await world.kill(next(iter(world.store.nodes)).id)
+        await world.push(shop(2, more))
+        assert world.state == ("synced", "c2")
+        for version in "23":
+            world.servers.push_image(version)
+            await asyncio.sleep(400)
+            images = {task.spec.container.image for task in world.up(world.service("shop_web").id)}
+            assert images == {f"app:1@{digest(version)}"}
+
+
+@story
+async def test_commits_that_come_during_a_deploy_wait_and_only_the_last_is_deployed():
+    async with followed() as world:
+        more = "deploy: {replicas: 2, update_config: {delay: 10m}}"
+        await world.follow(shop(1, more))
+        await world.push(shop(2, more))
+        await world.push(shop("bad", more))
+        await world.push(shop(4))
+        assert (world.state, world.container().env) == (("deploying", "c1"), ["V=2"])
+        await asyncio.sleep(900)
+        assert world.state == ("synced", "c4")
+        assert sorted(world.deploys().values()) == [f"commit c{number} of main" for number in (1, 2, 4)]

@@ -1,0 +1,46 @@
+"""What the tasks of a release command and of a canary have, and who can reach them (docs/releases.md)."""
+
+import asyncio
+
+from flota.manager.dispatcher.peers import Endpoint, is_ready, peers_of
+from flota.v1.objects_pb2 import Task
+from tests.simulation.orchestration.test_homes import set_swarm
+from tests.simulation.orchestration.test_releases import running
+from tests.simulation.orchestration.test_silence import story
+from tests.simulation.orchestration.weather import Weather
+
+
+def reached_by(world: Weather, program) -> tuple[bool, bool]:
+    """Whether the service's names, virtual addresses and ports lead to it; and the routes' share for canaries."""
+    task = Task(networks=[{"network_id": "net", "addresses": ["10.0.0.2/24"]}])
+    task.MergeFrom(world.store.tasks.get(program.task.id))
+    peer = next(peers_of(task, world.store.nodes.get(task.node_id), is_ready(task), Endpoint(""), lambda _: False))
+    return peer.ready or peer.starting, peer.canary
+
+
+@story(3)
+async def test_only_routes_lead_to_a_canary(world: Weather) -> None:
+    web = await running(world, canary="10%")
+    await web.update(image="app:2")
+    await asyncio.sleep(20)
+    assert sorted(reached_by(world, one) for one in world.programs(web.id)) == [(False, True), *[(True, False)] * 3]
+
+
+@story(3)
+async def test_a_release_command_has_the_services_settings_but_no_volume_port_name_or_check(world: Weather) -> None:
+    await set_swarm(world)
+    mounts = ["source=data,target=/data", "type=bind,source=/srv,target=/srv"]
+    web = await running(world, 1, mount_add=mounts, entrypoint="start", constraint_add=["node.hostname!=none"])
+    await web.update(image="app:2", release_command="true", env_add=["A=1"], health_cmd="check", publish_add=["80:80"])
+    await asyncio.sleep(5)
+    (program,) = web.releases()
+    spec, container = program.task.spec, program.task.spec.container
+    assert (container.image, container.command, container.args, container.env) == (
+        "app:2",
+        ["start"],
+        ["true"],
+        ["A=1"],
+    )
+    assert (spec.placement.constraints, [one.target for one in container.mounts]) == (["node.hostname!=none"], ["/srv"])
+    assert (container.healthcheck.test, program.task.endpoint.ports) == (["NONE"], [])
+    assert reached_by(world, program) == (False, False)
