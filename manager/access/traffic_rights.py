@@ -28,6 +28,7 @@ NODE_PORTS: dict[_Port, str] = {
     (_TCP, 2377): "the managers",
     **dict.fromkeys(((_TCP, 2375), (_TCP, 2376)), "Docker's API"),
     **dict.fromkeys(((_TCP, number) for number in range(7946, 7954)), "images between nodes"),
+    **dict.fromkeys(((_TCP, number) for number in range(7954, 7962)), "volumes between nodes"),
     **dict.fromkeys(((_TCP, 9323), (_TCP, 9324)), "flota's metrics"),
     **dict.fromkeys(((_UDP, 51820), (_UDP, 51821)), "encrypted networks"),
 }

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -87,10 +87,14 @@ def _ufw(machine: Machine) -> Iterator[Finding]:
     if status or "-N ufw-user-input" not in listing or "-P INPUT ACCEPT" in listing:
         return
     allowed = re.findall(r"^-A ufw-user-input (.*)-j ACCEPT$", listing, re.MULTILINE)
-    for port, protocol, needs in _needed(machine):
-        if not any(_lets_in(rule, port, protocol) for rule in allowed):
-            told = f"ufw keeps other nodes from {port}/{protocol}, for {needs}"
-            yield warning(_AREA, told, f"ufw allow {port}/{protocol}")
+    for ports, protocol, needs in _needed(machine):
+        if not all(any(_lets_in(rule, port, protocol) for rule in allowed) for port in ports):
+            shown = f"{_span(ports, ':')}/{protocol}"
+            yield warning(_AREA, f"ufw keeps other nodes from {shown}, for {needs}", f"ufw allow {shown}")
+
+
+def _span(ports: Sequence[int], separator: str) -> str:
+    return f"{ports[0]}{separator}{ports[-1]}" if len(ports) > 1 else str(ports[0])
 
 
 def _lets_in(rule: str, port: int, protocol: str) -> bool:
@@ -113,30 +117,31 @@ def _firewalld(machine: Machine) -> Iterator[Finding]:
     if zone.strip() == "trusted":
         return
     place = f"--zone={zone.strip()}"
-    for port, protocol, needs in _needed(machine):
-        if machine.run(["firewall-cmd", place, f"--query-port={port}/{protocol}"])[0]:
-            opening = f"{place} --add-port={port}/{protocol}"
+    for ports, protocol, needs in _needed(machine):
+        shown = f"{_span(ports, '-')}/{protocol}"
+        if machine.run(["firewall-cmd", place, f"--query-port={shown}"])[0]:
+            opening = f"{place} --add-port={shown}"
             yield warning(
                 _AREA,
-                f"firewalld keeps other nodes from {port}/{protocol}, for {needs}",
+                f"firewalld keeps other nodes from {shown}, for {needs}",
                 f"firewall-cmd {opening} && firewall-cmd --permanent {opening}",
             )
 
 
-def _needed(machine: Machine) -> Iterator[tuple[int, str, str]]:
-    """Port, protocol and purpose of the ports that other nodes use. The node's record has the ports of a swarm with
+def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
+    """Ports, protocol and purpose of the ports that other nodes use. The node's record has the ports of a swarm with
     non-default ones. Workers need no ports for managers.
     """
     record = _record(machine)
     listens = str(record.get("listenAddress", "")).rpartition(":")[2]
     if not machine.in_swarm or (machine.state / "raft").exists():
-        yield int(listens or 2377), "tcp", "managers"
-    yield 7946, "tcp", "images from other nodes"
-    # The next seven are used only while it is taken.
-    yield 7954, "tcp", "volumes from other nodes"
-    yield int(record.get("dataPathPort", 4789)), "udp", "networks"
+        yield [int(listens or 2377)], "tcp", "managers"
+    yield [7946], "tcp", "images from other nodes"
+    # Transfers that begin together, as in a drain, take several.
+    yield range(7954, 7962), "tcp", "volumes from other nodes"
+    yield [int(record.get("dataPathPort", 4789))], "udp", "networks"
     for port in (51820, 51821):
-        yield port, "udp", "encrypted networks"
+        yield [port], "udp", "encrypted networks"
 
 
 def _record(machine: Machine) -> dict[str, Any]:

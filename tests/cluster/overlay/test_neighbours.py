@@ -256,6 +256,7 @@ def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
             "chain inet mine last drops forwarded packets",
             "ufw keeps other nodes from 2377/tcp, for managers",
             "ufw keeps other nodes from 7946/tcp, for images from other nodes",
+            "ufw keeps other nodes from 7954:7961/tcp, for volumes from other nodes",
             "ufw keeps other nodes from 51821/udp, for encrypted networks",
         ]
         for each in found[:3]:

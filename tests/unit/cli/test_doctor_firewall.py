@@ -15,6 +15,7 @@ UFW = """-P INPUT DROP
 -A FORWARD -j ufw-before-forward
 -A FORWARD -j FLOTA-FORWARD
 -A ufw-user-input -p tcp -m tcp --dport 22 -j ACCEPT
+-A ufw-user-input -p tcp -m tcp --dport 7954 -j ACCEPT
 -A ufw-user-input -p udp -m multiport --dports 51820:51821 -j ACCEPT
 """
 FORWARD = {"family": "inet", "table": "filter", "name": "forward", "hook": "forward", "policy": "drop"}
@@ -43,7 +44,7 @@ def test_ufw_keeps_ports_from_other_nodes(tmp_path: Path, is_manager: bool, expe
     if is_manager:
         (tmp_path / "raft").mkdir()
     ufw = made_up(tmp_path, {"iptables": UFW, "iptables-nft": UFW})
-    assert advised(ufw) == [*expected, "ufw allow 7946/tcp", "ufw allow 7954/tcp", "ufw allow 4789/udp"]
+    assert advised(ufw) == [*expected, "ufw allow 7946/tcp", "ufw allow 7954:7961/tcp", "ufw allow 4789/udp"]
 
 
 def test_ports_that_the_swarm_began_with(tmp_path: Path) -> None:
@@ -52,7 +53,7 @@ def test_ports_that_the_swarm_began_with(tmp_path: Path) -> None:
     assert advised(made_up(tmp_path, {"iptables": UFW})) == [
         "ufw allow 2378/tcp",
         "ufw allow 7946/tcp",
-        "ufw allow 7954/tcp",
+        "ufw allow 7954:7961/tcp",
         "ufw allow 4790/udp",
     ]
 
@@ -93,7 +94,8 @@ def test_firewalld_keeps_ports_in_the_zone_of_the_nodes_interface(tmp_path: Path
     (tmp_path / "node.json").write_text(json.dumps({"advertiseInterface": interface}))
     opened = [advice.partition(" && ")[0] for advice in advised(Machine(tmp_path, tmp_path, True, run))]
     assert opened == [
-        f"firewall-cmd --zone={zone} --add-port={port}" for port in ("7946/tcp", "7954/tcp", "4789/udp", "51821/udp")
+        f"firewall-cmd --zone={zone} --add-port={port}"
+        for port in ("7946/tcp", "7954-7961/tcp", "4789/udp", "51821/udp")
     ]
 
 

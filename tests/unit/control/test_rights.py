@@ -48,6 +48,10 @@ from tests.unit.control.users import BIND, copy, log, named, spec, volume
         (log("loki", "loki-url", "http://[::1]/"), "a socket of the node in the log option loki-url"),
         (log("loki", "loki-tls-key-file", "/k"), "a file of the node in the log option loki-tls-key-file"),
         ("endpoint { ports { target_port: 1 published_port: 22 } }", "port 22/tcp, which is for the nodes' SSH,"),
+        (
+            "endpoint { ports { target_port: 1 published_port: 7954 } }",
+            "port 7954/tcp, which is for volumes between nodes,",
+        ),
     ],
 )
 async def test_only_an_admin_gives_a_hold_on_a_node(swarm, text, hold):
