@@ -4,6 +4,7 @@
                       /_data         what containers see; with driver options, what those mount
                       /users/ID      an empty file for each container that uses it
                       /filling       the token of a copy of an image's content that is not finished (copy_up.py)
+                      /sent          the epoch in which a move has sent it (volume_copies.py)
                       /trial         where changed driver options are tried
 
 A volume is created at its first use and stays until it is removed.
@@ -125,6 +126,14 @@ class Volumes:
         async with self.lock(name):
             volume = await self._get_or_create(name, driver, mount.volume_labels)
             self._add_user(name, user)
+            return volume
+
+    async def hold_existing(self, user: str, name: str) -> Volume | None:
+        """As `hold`, but creates none: a volume may be moved away or removed while its lock is awaited."""
+        check_name(name)
+        async with self.lock(name):
+            if (volume := self.get(name)) is not None:
+                self._add_user(name, user)
             return volume
 
     def check_existing(self, names: Iterable[str]) -> None:

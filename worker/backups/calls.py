@@ -1,7 +1,7 @@
 """The NodeBackups service: runs restic on this node's volumes.
 
     STATE/backups/cache           restic's
-    STATE/volumes/.backup-TOKEN   a job's directory: the volume's consistent state, or an unfinished restore
+    STATE/volumes/.backup-TOKEN   a job's directory: the volume's consistent state and the owed `after`, or a restore
 
 A job holds its volume under that directory's name, so the next worker can release what a killed one has left.
 """
@@ -35,7 +35,7 @@ from flota.v1.backups_pb2 import (
 from flota.v1.types_pb2 import Mount
 from flota.worker import private_directories
 from flota.worker.backups import restored
-from flota.worker.backups.commands import commands_around
+from flota.worker.backups.commands import commands_around, run_owed_command
 from flota.worker.images.unpack import total_size
 from flota.worker.runtime import mounts, shares
 from flota.worker.runtime.container import ContainerError
@@ -60,9 +60,14 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         self._hostname, self._runtime, self._take_state = hostname, runtime, take_state
         self._volumes = runtime.volumes
         self._left = list(self._directory.glob(f"{_PREFIX}*"))
+        self._owes_no_command = asyncio.Event()
 
     async def clean_up(self) -> None:
-        """Remove what the jobs of an earlier worker have left."""
+        """Run the `after` commands that the jobs of an earlier worker still owed, and remove what they have left."""
+        failures = await asyncio.gather(*(run_owed_command(self._runtime, work) for work in self._left))
+        for failure in filter(None, failures):
+            _log.warning("the command after an interrupted backup failed", reason=failure)
+        self._owes_no_command.set()
         for work in self._left:
             try:
                 await self._discard(work)
@@ -73,12 +78,13 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
         """Also applies the retention."""
         name, plan = request.repository.volume, request.plan
         repository, made = Repository(request.repository, self._cache), BackUpResponse()
+        # An owed `after` could remove the dump that this job's `before` writes.
+        await self._owes_no_command.wait()
         with self._explained():
             async with self._workspace() as work:
-                check_name(name)
-                if (volume := self._volumes.get(name)) is None:
+                if (volume := await self._volumes.hold_existing(work.name, name)) is None:
                     raise VolumeNotFound(f"no such volume on {self._hostname}: {name}")
-                # Mounts a volume with driver options, and keeps any from being removed or moved away.
+                # Mounts a volume with driver options.
                 data = await self._volumes.use(work.name, Mount(source=name, volume_nocopy=True), work)
                 await repository.prepare()
                 snapshot = made.snapshot
@@ -87,7 +93,7 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                     self._hostname,
                     _origin(volume),
                 )
-                async with commands_around(self._runtime, request.task_id, plan, made):
+                async with commands_around(self._runtime, request.task_id, plan, made, work):
                     snapshot.size_bytes = await shares.call(("size", name), lambda: total_size(data))
                     snapshot.time.GetCurrentTime()
                     if plan.live:

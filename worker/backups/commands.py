@@ -1,29 +1,39 @@
 """Runs a backup's commands in the task that has the volume, with its user and environment."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from flota.base.background import to_the_end
 from flota.v1.backups_pb2 import BackUpResponse
 from flota.v1.specs_pb2 import BackupPlan
+from flota.worker.images.files import write_durably
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 
 # Seconds: a dump of a large database takes hours.
 _BEFORE_TIMEOUT, _AFTER_TIMEOUT = 6 * 3600.0, 600.0
 _MAX_OUTPUT = 300
+# In a job's directory until `after` has run: the task's id, a newline, and the command.
+_OWED = "after"
 
 
 @asynccontextmanager
 async def commands_around(
-    runtime: Runtime, task_id: str, plan: BackupPlan, made: BackUpResponse
+    runtime: Runtime, task_id: str, plan: BackupPlan, made: BackUpResponse, work: Path
 ) -> AsyncIterator[None]:
-    """Raises ContainerError if `before` fails. `after` runs however the block ends; its failure is noted in `made`."""
+    """Raises ContainerError if `before` fails. `after` runs however the block ends; its failure is noted in `made`.
+
+    If this process is killed, `run_owed_command` finds `after` in the job's directory `work`.
+    """
     if not task_id:
         yield
         if plan.before or plan.after:
             made.warning = "no task ran, so the commands before and after were left out"
         return
+    if plan.after:
+        await asyncio.to_thread(write_durably, work / _OWED, f"{task_id}\n{plan.after}".encode())
     try:
         if failure := await _run(runtime, task_id, plan.before, _BEFORE_TIMEOUT):
             raise ContainerError(f"the command before the backup {failure}")
@@ -31,6 +41,16 @@ async def commands_around(
     finally:
         if failure := await to_the_end(_run(runtime, task_id, plan.after, _AFTER_TIMEOUT)):
             made.error = f"the backup is complete, but the command after it {failure}"
+        (work / _OWED).unlink(missing_ok=True)
+
+
+async def run_owed_command(runtime: Runtime, work: Path) -> str:
+    """Run the `after` of a job that was killed, if it had not ended. Returns how it failed; empty if it did not."""
+    try:
+        task_id, _, command = (work / _OWED).read_bytes().decode(errors="replace").partition("\n")
+    except OSError:
+        return ""
+    return await _run(runtime, task_id, command, _AFTER_TIMEOUT)
 
 
 async def _run(runtime: Runtime, task_id: str, command: str, limit: float) -> str:

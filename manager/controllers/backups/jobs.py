@@ -8,6 +8,7 @@ import os
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from dataclasses import replace
 from weakref import WeakValueDictionary
 
 import structlog
@@ -19,12 +20,14 @@ from flota.manager.controllers.backups import statuses
 from flota.manager.controllers.backups.series import Series, planned, running_task
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.operations.backup_targets import find_target, repository_of
-from flota.manager.store import Store, StoreError, Transaction
+from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.v1.backups_pb2 import BackupRepository, BackUpResponse, BackupSnapshot, BackupStatus, SaveVolumeRequest
 from flota.v1.control_pb2 import CreateBackupMessage
+from flota.v1.objects_pb2 import VolumeMove
 
 NODE_SERVICE = "/flota.v1.NodeBackups/"
+_HANDOVER = (VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED)
 _log = structlog.get_logger("backups")
 
 
@@ -55,9 +58,12 @@ class BackupJobs:
     async def back_up(self, series: Series, scheduled: bool) -> BackUpResponse:
         """Raises FlotaError, after storing it."""
         check = scheduled and statuses.needs_check(self.store.backup_statuses.get(series.id), self.clock.now())
+        homes = () if series.per_node else self.store.volume_homes.by("name", series.volume)
+        home_id = next((home.id for home in homes if home.node_id == series.node_id), "")
         self._running[series.id] += 1
         try:
             async with self.turn(series.plan.to, series.volume):
+                series = await self._after_handover(series, home_id)
                 made = await self._save(series, scheduled, check)
         except FlotaError as error:
             why = str(error)
@@ -70,6 +76,16 @@ class BackupJobs:
         node_id = series.node_id or self.own_node_id
         await self._note(series, lambda status, now: statuses.note_backup(status, made, node_id, check, now))
         return made
+
+    async def _after_handover(self, series: Series, home_id: str) -> Series:
+        """The series on its volume's present home, once a move that has stopped the tasks is over.
+
+        A backup would keep the volume from that move while the tasks wait, and would lack the plan's commands.
+        """
+        while (home := self.store.volume_homes.get(home_id)) is not None and home.move.phase in _HANDOVER:
+            with suppress(WatchClosed), self.store.watch("volume_home") as changes:
+                await changes.next()
+        return series if home is None else replace(series, node_id=home.node_id)
 
     async def _note(self, series: Series, change: Callable[[BackupStatus, float], None]) -> None:
         def write(tx: Transaction) -> None:

@@ -30,7 +30,7 @@ from flota.v1.backups_pb2 import (
     SetBackupTargetRequest,
 )
 from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
-from flota.v1.objects_pb2 import Task, VolumeHome
+from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import TaskState, Volume
 from flota.v1.users_pb2 import User, UserRole
@@ -218,3 +218,18 @@ async def test_a_restore_does_not_replace_the_copy_of_a_lost_volume(swarm: Swarm
     with pytest.raises(AlreadyExists, match="flota volume promote data"):
         await swarm.calls.RestoreVolume(RestoreVolumeRequest(location={"volume": "data"}, name="data"), None)
     assert not swarm.asked
+
+
+@in_virtual_time
+async def test_a_backup_waits_for_a_move_that_has_stopped_the_tasks(swarm: Swarm) -> None:
+    await swarm.holder("w1", "data")
+    await swarm.holder("w2")
+    home = VolumeHome(id="h", name="data", node_id=swarm.node("w1").id, move={"phase": VolumeMove.PHASE_STOPPING})
+    await swarm.store.update(lambda tx: tx.create(home))
+    backup = asyncio.create_task(swarm.calls.BackUp(BackUpRequest(location={"volume": "data"}), None))
+    await asyncio.sleep(5)
+    home = copy.deepcopy(swarm.store.volume_homes.get("h"))
+    home.node_id, home.move.phase = swarm.node("w2").id, VolumeMove.PHASE_DONE
+    await swarm.put(home)
+    await backup
+    assert [node_id for _, node_id, _ in swarm.asked] == [home.node_id]

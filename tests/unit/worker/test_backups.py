@@ -1,0 +1,51 @@
+"""What a worker's backups do when they meet a move, or a kill. Backups with restic are in tests/cluster/backups."""
+
+import asyncio
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from flota.rpc.errors import NotFound
+from flota.v1.backups_pb2 import BackUpResponse, SaveVolumeRequest
+from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.types_pb2 import Driver
+from flota.worker.backups.calls import BackupServicer
+from flota.worker.backups.commands import commands_around
+from flota.worker.runtime.processes import Completed
+from flota.worker.volumes import Volumes
+
+
+def runtime_in(state: Path) -> SimpleNamespace:
+    async def execute(task_id, argv, limit):
+        ran.append((task_id, argv[-1]))
+        return Completed(0, "")
+
+    ran: list[tuple[str, str]] = []
+    return SimpleNamespace(volumes=Volumes(state / "volumes"), execute=execute, ran=ran)
+
+
+async def test_no_empty_volume_is_backed_up_in_place_of_one_that_has_just_left(tmp_path: Path) -> None:
+    runtime = runtime_in(tmp_path)
+    volumes, backups = runtime.volumes, BackupServicer(tmp_path, "w1", runtime, None)
+    await backups.clean_up()
+    await volumes.create("data", Driver(), {})
+    async with volumes.lock("data"):
+        backup = asyncio.create_task(backups.SaveVolume(SaveVolumeRequest(repository={"volume": "data"}), None))
+        await asyncio.sleep(0)
+        (volumes.directory / "data").rename(volumes.directory / "data.copy")
+    with pytest.raises(NotFound, match="no such volume on w1: data"):
+        await backup
+    assert volumes.get("data") is None
+
+
+async def test_the_next_worker_runs_the_command_after_of_a_killed_job(tmp_path: Path) -> None:
+    work, plan = tmp_path / "live/volumes/.backup-1", BackupPlan(before="lock", after="unlock\nrm dump")
+    work.mkdir(parents=True)
+    async with commands_around(runtime_in(tmp_path), "task", plan, BackUpResponse(), work):
+        shutil.copytree(tmp_path / "live", tmp_path / "killed")
+    for state, owed in (("killed", [("task", plan.after)]), ("killed", []), ("live", [])):
+        runtime = runtime_in(tmp_path / state)
+        await BackupServicer(tmp_path / state, "w1", runtime, None).clean_up()
+        assert runtime.ran == owed
