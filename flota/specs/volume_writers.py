@@ -1,6 +1,6 @@
 """Which volumes of a service have one writer, and what that writer does without its data (docs/volumes.md). Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from flota.specs.replicas import most_replicas
 from flota.specs.volume_copies import is_copied, is_leased
@@ -22,6 +22,12 @@ def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
         and mount.volume_driver.options.get("type") != "tmpfs"
         and not ("{{" in mount.source and any(field in mount.source for field in _NOT_LASTING))
     ]
+
+
+def may_be_local(options: Mapping[str, str]) -> bool:
+    """A bind or a disk: whether other nodes see the same data under that path cannot be told."""
+    device = options.get("device", "")
+    return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
 
 
 def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:

@@ -1,6 +1,6 @@
 """Where the only writer of a volume with driver options may go. Such a volume has no home (docs/volumes.md). Pure."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from flota.manager.availability import is_given_up
 from flota.manager.scheduler.demand import Binding
@@ -8,7 +8,7 @@ from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
 from flota.specs.task_templates import expand
 from flota.specs.volume_copies import is_leased
-from flota.specs.volume_writers import on_loss
+from flota.specs.volume_writers import may_be_local, on_loss
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
@@ -29,7 +29,7 @@ def bindings(
                 yield Binding(name, (), (_hostname(node),), obstacle=obstacle)
                 return
     reported = (one.options for node in holders for one in node.description.volumes if one.name == name)
-    if _may_be_local(mount.volume_driver.options or next(reported, {})):
+    if may_be_local(mount.volume_driver.options or next(reported, {})):
         nodes = holders if last is None else filter(None, [tables.nodes.get(last.node_id)])
         if kept := [node for node in nodes if _keeps(task, node, waits and not is_leased(mount))]:
             yield Binding(name, tuple(sorted(node.id for node in kept)), tuple(sorted(map(_hostname, kept))))
@@ -39,18 +39,13 @@ def _hostname(node: Node) -> str:
     return node.description.hostname or node.id
 
 
-def _may_be_local(options: Mapping[str, str]) -> bool:
-    """A bind or a disk: whether other nodes see the same data under that path cannot be told."""
-    device = options.get("device", "")
-    return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
-
-
 def _keeps(task: Task, node: Node, waits: bool) -> bool:
-    """A task leaves if an operator says so; with `waits` not for a reboot or an outage."""
-    if node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+    """A task leaves if an operator says so; with `waits` not for a reboot, an outage or a pause."""
+    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
         return False
+    is_active = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
     is_up = node.status.state != NodeState.NODE_STATE_DOWN and not node.description.shutting_down
-    return (waits or is_up) and node_fits(task.spec.placement.constraints, node)
+    return (waits or (is_up and is_active)) and node_fits(task.spec.placement.constraints, node)
 
 
 def _may_be_running(node: Node, waits: bool) -> bool:

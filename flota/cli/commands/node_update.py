@@ -74,12 +74,39 @@ async def update(
         for key, value in added:
             spec.annotations.labels[key] = value
 
+    staying = await _paths_in_use(session, node) if availability == "drain" else {}
     await change(session, node, apply)
+    for name, path in sorted(staying.items()):
+        session.warn(
+            f"volume {name} does not move: unless {path} is shared, its tasks go on without the data on {node}"
+        )
     click.echo(node)
     if wait or limit is not None:
         from flota.cli.draining import wait_until_empty
 
         await wait_until_empty(session, await lookup.node(session, node), limit)
+
+
+async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:
+    """Name → path of the node's binds and disks to which replicas write."""
+    from flota.specs.task_templates import expand
+    from flota.specs.volume_writers import lasting_volumes, may_be_local
+    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+    from flota.v1.types_pb2 import TaskState
+
+    node = await lookup.node(session, wanted)
+    paths = {one.name: one.options["device"] for one in node.description.volumes if may_be_local(one.options)}
+    if not paths:
+        return {}
+    answer = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(node_ids=[node.id])))
+    written = {
+        expand(mount.source, task, node)
+        for task in answer.tasks
+        if task.slot and task.desired_state <= TaskState.TASK_STATE_RUNNING
+        for mount in lasting_volumes(task.spec.container.mounts)
+        if not mount.read_only
+    }
+    return {name: path for name, path in paths.items() if name in written}
 
 
 @click.command(cls=Command, examples=["flota node promote w1 w2"])

@@ -346,6 +346,9 @@ async def test_the_writer_of_a_bound_directory_leaves_its_node_only_for_a_drain(
     first.boot()
     await asyncio.sleep(30)
     assert [program.machine for program in world.runs(db)] == [first] * 3
+    await world.set_availability(first.id, NodeAvailability.NODE_AVAILABILITY_PAUSE)
+    await update(world, db, lambda spec: spec.task.container.env.append("B=1"))
+    assert {program.machine for program in world.runs(db)} == {first}
     await world.set_availability(first.id, DRAIN)
     await asyncio.sleep(30)
     assert machines(world, db) not in ([], [first])

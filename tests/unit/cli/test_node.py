@@ -1,8 +1,10 @@
 """`flota node`: Docker's words, from the real control API."""
 
+import copy
 import json
 
-from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
+from flota.v1.objects_pb2 import Task
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeRole, NodeState, TaskState
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -43,6 +45,21 @@ def test_promote_and_demote_say_what_they_did(swarm: Daemon, flota: Flota) -> No
         "flota: no such node: nope\n"
         "flota: Error response from daemon: node m1: attempting to demote the last manager of the swarm\n"
     )
+
+
+def test_a_drain_warns_of_a_bound_directory_that_stays_behind(swarm: Daemon, flota: Flota) -> None:
+    swarm.run(swarm.cluster.add_node("w1"))
+    node = copy.deepcopy(swarm.cluster.node("w1"))
+    for name in ("db", "unused"):
+        node.description.volumes.add(name=name, options={"type": "none", "o": "bind", "device": f"/srv/{name}"})
+    swarm.run(swarm.cluster.put(node))
+    task = Task(id="t", node_id=node.id, slot=1, desired_state=TaskState.TASK_STATE_RUNNING)
+    task.spec.container.mounts.add(type=Mount.TYPE_VOLUME, source="db", target="/data")
+    swarm.run(swarm.cluster.store.update(lambda tx: tx.create(task)))
+    done = flota("node", "update", "--availability", "drain", "w1")
+    assert (done.status, done.out) == (0, "w1\n")
+    [warning] = done.err.splitlines()
+    assert "volume db does not move: unless /srv/db is shared" in warning
 
 
 def test_node_update_changes_what_is_named_and_nothing_else(swarm: Daemon, flota: Flota) -> None:
