@@ -186,7 +186,7 @@ class Worker:
         # While the machine is a member of a cluster.
         self._enrolment: Enrolment | None = None
         self._runtime.volumes.service_users = self._volume_users
-        self._copies = Copies(self._runtime.volumes)
+        self._copies = Copies(self._runtime.volumes, self._tasks.only_reads)
         self._shadows = Shadows(self._runtime, self._tasks.only_reads)
 
     async def start(self, stack: AsyncExitStack) -> None:

@@ -6,7 +6,7 @@ volume that is in the way gets a new name. Each step is durable, and can be repe
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -20,6 +20,7 @@ from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
+from flota.worker.images.files import write_durably
 from flota.worker.runtime import mounts
 from flota.worker.transfer import fallback, journal, sessions
 from flota.worker.volumes import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
@@ -28,6 +29,8 @@ _log = structlog.get_logger("volumes")
 # Seconds for which containers that have ended may still have a volume.
 _RELEASE_LIMIT = 10.0
 _RELEASE_POLL = 0.01
+# In a volume's directory: the epoch in which a move has sent it.
+_SENT = "sent"
 
 
 def copy_name(name: str) -> str:
@@ -36,10 +39,14 @@ def copy_name(name: str) -> str:
 
 
 class Copies:
-    """Methods raise FlotaError, BadContainer (an invalid name), OSError."""
+    """Methods raise FlotaError, BadContainer (an invalid name), OSError.
 
-    def __init__(self, volumes: Volumes) -> None:
+    `only_reads(container, volume)`: it is a task that cannot write to the volume, which may be renamed beside it.
+    """
+
+    def __init__(self, volumes: Volumes, only_reads: Callable[[str, str], bool] = lambda *_: False) -> None:
         self.volumes = volumes
+        self._only_reads = only_reads
         self._receivers: dict[str, sessions.Receiver] = {}
 
     def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
@@ -61,13 +68,26 @@ class Copies:
             raise VolumeNotFound(f"no such volume: {name}")
         return self.volumes.mountpoint(name)
 
+    async def mark_as_sent(self, name: str, epoch: int) -> None:
+        """Before a move. Only this directory may become a copy afterwards, and no later one of the same name."""
+        async with self.volumes.lock(name):
+            await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
+
+    def _was_sent(self, name: str, epoch: int) -> bool:
+        with suppress(FileNotFoundError):
+            return (self.volumes.directory / name / _SENT).read_text() == str(epoch)
+        return False
+
+    def _holders(self, name: str) -> set[str]:
+        return {user for user in self.volumes.users(name) if not self._only_reads(user, name)}
+
     @asynccontextmanager
     async def unused(self, name: str) -> AsyncIterator[None]:
-        """Wait until no container has the volume; those that want it then wait until the block ends."""
+        """Wait until only readers have the volume; those that want it then wait until the block ends."""
         deadline = asyncio.get_running_loop().time() + _RELEASE_LIMIT
         while True:
             async with self.volumes.lock(name):
-                if not (users := self.volumes.users(name)):
+                if not (users := self._holders(name)):
                     yield
                     return
             if asyncio.get_running_loop().time() > deadline:
@@ -172,6 +192,9 @@ class Copies:
             else:
                 serial = request.serial
                 await self.discard_fallback(name)
+            for reader in self.volumes.users(name):
+                # Its release would wait for the copy's lock, which a receiver holds.
+                (self.volumes.directory / name / "users" / reader).unlink()
             # The record first: from then on no container can mount it.
             volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
             await asyncio.to_thread(self.volumes.write, volume)
@@ -184,7 +207,7 @@ class Copies:
     def _may_retire(self, request: RetireVolumeRequest) -> bool:
         volume = self.volumes.get(request.name)
         if volume is None or not request.undo:
-            return volume is not None and volume.epoch <= request.epoch
+            return volume is not None and volume.epoch <= request.epoch and self._was_sent(volume.name, request.epoch)
         is_untouched = not (self.volumes.directory / request.name / "users").exists()
         is_meant = volume.serial > 0 and request.serial in (0, volume.serial) and volume.epoch == request.epoch + 1
         return bool(volume.copy_of) or (is_untouched and is_meant)
@@ -198,7 +221,7 @@ class Copies:
             return await self._set_aside(volume) if volume is not None and is_former else ""
 
     async def _set_aside(self, volume: Volume) -> str:
-        if users := self.volumes.users(volume.name):
+        if users := self._holders(volume.name):
             raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")
         if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):
             await asyncio.to_thread(mounts.delete, self.volumes.directory / volume.name)

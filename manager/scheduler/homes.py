@@ -131,7 +131,19 @@ def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mo
 
 def follows_volumes(task: Task, tables: ReadTables) -> bool:
     """Whether the task mounts a volume that has a home, gets one, or binds it without one."""
-    return any(_followed(task, tables)) or any(_external_bindings(task, tables))
+    return any(_followed(task, tables)) or any(_external_bindings(task, tables)) or any(_kept_from_global(task, tables))
+
+
+def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
+    """Volumes that a task of a global service must not create: their writer would take them for its lost ones."""
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or not (service.spec.HasField("global") or service.spec.HasField("global_job")):
+        return
+    for name, mount in local_volumes(task, tables).items():
+        for home in tables.volume_homes.by("name", name):
+            rule = _rule(name, mount, service, list(home.writers), tables)
+            if home.node_id == task.node_id and _is_irreplaceable(home, rule, tables):
+                yield name
 
 
 def _external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
@@ -265,10 +277,12 @@ def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTa
 
 
 def _lost_in_words(home: VolumeHome, tables: ReadTables) -> str:
+    others = " or ".join(sorted(_hostnames(tables.nodes.by("volume", home.name)).values()))
     if home.copies:
-        return f"that node has lost it; `flota volume promote {home.name}` goes on from a copy"
-    if others := sorted(_hostnames(tables.nodes.by("volume", home.name)).values()):
-        return f"that node has lost it; on-loss=empty takes that of {' or '.join(others)}, which may be older"
+        newer = f", but after a restore of the swarm the volume of {others} may be newer" if others else ""
+        return f"that node has lost it; `flota volume promote {home.name}` goes on from a copy{newer}"
+    if others:
+        return f"that node has lost it; on-loss=empty takes that of {others}, which may be older"
     return (
         "that node has lost it; mount its disk, restore a backup, "
         f"or start empty with `flota volume create --node {home.hostname} {home.name}`"
@@ -329,7 +343,7 @@ def claim(tx: Transaction, task: Task, node: Node) -> bool:
 
 def existing_volumes(task: Task, node: Node, tables: ReadTables) -> list[str]:
     """For Task.existing_volumes: a node may lose its disk between the assignment and the start."""
-    return [
+    return [*_kept_from_global(task, tables)] + [
         name
         for service, name, mount, writers in _followed(task, tables)
         if (home := _home_for(name, service, tables)) is not None

@@ -78,6 +78,7 @@ class TransferCalls:
         with as_api_errors():
             async with AsyncExitStack() as stack:
                 source = self._copies.source(first.name, first.epoch)
+                await self._copies.mark_as_sent(first.name, first.epoch)
                 sending = sessions.sending(self._membership()[0], source, first.peer, first.bytes_per_second)
                 sender = await stack.enter_async_context(sending)
                 request: SendVolumeRequest | None = first

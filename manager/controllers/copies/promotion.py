@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from flota.manager.clock import seconds
 from flota.manager.controllers.copies import plan
 from flota.manager.controllers.leases import rules as leases
+from flota.manager.controllers.moves.readers import replace_readers
 from flota.manager.scheduler.homes import mounting
 from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import FailedPrecondition
@@ -132,6 +133,7 @@ def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float)
         leases.end(tx, task.id, f"its volume was promoted on {copy.hostname}", now)
     for home in homes:
         tx.update(_promoted(home, copy))
+        replace_readers(tx, copy.node_id, [home.name], f"volume {home.name} was promoted here", now)
 
 
 def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:

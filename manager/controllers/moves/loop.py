@@ -90,7 +90,7 @@ class Moves(WatchLoop):
             taken = targets.promised_to(node_id, group, self._store) + targets.kept_for_promotion(
                 group, node_id, target
             )
-            if not (why := why or targets.lack(source, target, taken)):
+            if not (why := why or targets.lack(source, target, taken, self._store)):
                 cluster, size = self._store.cluster, sum(use.bytes for use in source.volumes.values())
                 rate = cluster.spec.volume_move_rate if cluster is not None else 0
                 return VolumeMove(id=new_id(self._rng), target_id=node_id, size_bytes=size, bytes_per_second=rate)

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from flota.manager.controllers.moves.groups import Group, group_of
+from flota.manager.controllers.moves.readers import is_global_reader
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
 from flota.manager.scheduler.node_snapshot import Picture
@@ -100,18 +101,19 @@ def stranger(group: Group, users: Iterable[str], tables: ReadTables) -> str:
     for user in users:
         if (task := tables.tasks.get(user)) is None:
             return f"container or backup {user[:16]}"
-        if task.service_id not in followers:
+        if task.service_id not in followers and not is_global_reader(task, group.names, tables):
             return f"service {task.service_annotations.name}"
     return ""
 
 
-def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promised: int) -> str:
+def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promised: int, tables: ReadTables) -> str:
     """Why the target's disk cannot take the volumes, when other moves will use `promised` bytes; empty if it can."""
     for name, use in (*target.volumes.items(), *target.copies.items()):
         if use.obstacle:
             return use.obstacle
-        if use.users:
-            return f"it has another volume {name}, which container {use.users[0][:12]} uses"
+        for user in use.users:
+            if not is_global_reader(tables.tasks.get(user), [name], tables):
+                return f"it has another volume {name}, which container {user[:12]} uses"
     size = sum(use.bytes for use in source.volumes.values()) - sum(use.bytes for use in target.copies.values())
     files = sum(use.files for use in source.volumes.values()) - sum(use.files for use in target.copies.values())
     if size > (free := max(0, target.free_bytes - promised)):

@@ -7,6 +7,7 @@ from flota.manager.clock import timestamp
 from flota.manager.controllers.copies.plan import is_wanted_copied
 from flota.manager.controllers.moves.decide import Action, decide, homes_in
 from flota.manager.controllers.moves.groups import Group, group_of, is_wanted
+from flota.manager.controllers.moves.readers import replace_readers
 from flota.manager.controllers.moves.targets import name_of
 from flota.manager.orchestrator.decision_log import MOVE, note, short
 from flota.manager.orchestrator.own_spec import awaits_gate
@@ -95,6 +96,7 @@ def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
         del changed.copies[:]
         changed.copies.extend(copy for copy in home.copies if copy.node_id != target.id)
         tx.update(changed)
+        replace_readers(tx, target.id, [home.name], f"volume {home.name} has moved here", now)
 
 
 def record_source(tx: Transaction, move: VolumeMove) -> None:
@@ -123,6 +125,7 @@ def finish(tx: Transaction, move: VolumeMove, remark: str, is_retired: bool, now
                 source = name_of(move.source_id, tx)
                 changed.former_homes.add(node_id=move.source_id, hostname=source, epoch=move.epochs[home.id])
             tx.update(changed)
+            replace_readers(tx, move.source_id, [home.name], f"volume {home.name} has moved away", now)
 
 
 def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:

@@ -44,6 +44,9 @@ class Promises:
 
     def started(self, program):
         name = program.task.service_annotations.name
+        if all(mount.read_only for mount in program.task.spec.container.mounts):
+            self.programs.append(program)
+            return
         if any(other.ended is None and other.task.service_id == program.task.service_id for other in self.programs):
             self._break(f"two writers of {name}")
         self.programs.append(program)

@@ -8,7 +8,9 @@ import pytest
 from flota.manager.controllers.moves import writes
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.objects_pb2 import VolumeMove
-from flota.v1.volume_transfers_pb2 import AdoptCopyRequest
+from flota.v1.types_pb2 import Driver, Mount
+from flota.v1.volume_moves import MOVE_SERIALS
+from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
 from flota.worker.transfer import journal
 from flota.worker.volume_copies import Copies
 from tests.simulation.orchestration.test_homes import machines, set_swarm
@@ -136,3 +138,59 @@ async def test_rounds_follow_the_swarms_limit_on_bandwidth(world, service_id):
     await world.store.update(limit)
     await asyncio.sleep(10)
     assert world.rates == {0, 1 << 20}
+
+
+@story("copies=2,every=1h", nodes=2)
+async def test_a_repeated_retirement_takes_no_new_volume_for_the_copy(world, service_id):
+    """A new leader repeats it, and a container on the former home may have made an empty volume by then."""
+    [source] = machines(world, service_id)
+    [target] = (one for one in world.machines if one is not source)
+    assert not await begin_move(world, "data", target.id)
+    await until(lambda: home(world).move.phase == VolumeMove.PHASE_DONE)
+    created = source.volumes.get("data.copy").created
+    await source.volumes.create("data", Driver(), {})
+    again = RetireVolumeRequest(name="data", home_id=home(world).id, epoch=1, serial=MOVE_SERIALS)
+    await Copies(source.volumes).retire(again)
+    assert source.volumes.get("data.copy").created == created
+
+
+async def global_reader(world):
+    spec = world.spec("agent")
+    spec.ClearField("endpoint")
+    getattr(spec, "global").SetInParent()
+    spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, source="data", target="/data", read_only=True)
+    agent = await world.create(spec)
+    await asyncio.sleep(10)
+    return agent
+
+
+@story("on-loss=wait", nodes=2)
+async def test_a_global_service_makes_no_empty_volume_in_place_of_a_lost_one(world, service_id):
+    await global_reader(world)
+    [machine] = machines(world, service_id)
+    await machine.lose_disk()
+    machine.boot()
+    await asyncio.sleep(40)
+    assert (machine.volumes.get("data"), machines(world, service_id)) == (None, [])
+
+
+@story("copies=2,every=5s")
+async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_promotion(world, service_id):
+    agent = await global_reader(world)
+
+    async def has_followed(machine, nodes):
+        await asyncio.sleep(30)
+        assert (machines(world, service_id), len(world.programs(agent))) == ([machine], nodes)
+        for reader in world.programs(agent):
+            assert reader.task.id in reader.machine.volumes.users("data")
+            assert not reader.machine.volumes.users("data.copy")
+
+    [source] = machines(world, service_id)
+    target = next(one for one in world.machines if one is not source)
+    assert not await begin_move(world, "data", target.id)
+    await has_followed(target, 3)
+    holder = world.machine(home(world).copies[0].node_id)
+    await target.lose_power()
+    await asyncio.sleep(20)
+    assert not isinstance(await promote(world), Exception)
+    await has_followed(holder, 2)

@@ -114,7 +114,7 @@ class Machine(machines.Machine):
     async def _run(self):
         self.leases, self.volumes = Leases(lambda: self.kernel), Volumes(self.disk / "volumes")
         self.volumes.changed = self._news.set
-        copies = volume_copies.Copies(self.volumes)
+        copies = volume_copies.Copies(self.volumes, self._only_reads)
         self.servicers = {
             "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
             "VolumeRounds": round_calls.RoundCalls(copies, Shadows(self), lambda: self),
@@ -125,6 +125,10 @@ class Machine(machines.Machine):
         finally:
             self.servicers = {}
             await cancel(*parts, *self._calls)
+
+    def _only_reads(self, container_id, name):
+        task = self.world.store.tasks.get(container_id)
+        return task is not None and all(one.read_only for one in task.spec.container.mounts if one.source == name)
 
     async def _keep_described(self):
         while True:
