@@ -1,5 +1,6 @@
 """Starts the keepers of containers (keeper_program.py), and tells them their deadlines."""
 
+import asyncio
 import fcntl
 import os
 import subprocess
@@ -17,6 +18,7 @@ from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.keeper_program import LEASE_FILE, THAW_FILE
 
 _START_LIMIT = 30.0
+_END_LIMIT, _END_PAUSE = 5.0, 0.01
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,17 @@ class Keepers:
             with suppress(FileNotFoundError):
                 keeper_program.set_frozen(self._cgroups.freezer_group(container_id), False)
             file.unlink(missing_ok=True)
+
+    async def until_gone(self, container_id: str) -> None:
+        """Wait a moment for the keeper of a container that has ended, if it had one."""
+        with suppress(OSError), ExitStack() as stack:
+            lock = os.open(f"{self._bundles}/{container_id}/keeper", os.O_RDWR | os.O_CLOEXEC)
+            stack.callback(os.close, lock)
+            for _ in range(int(_END_LIMIT / _END_PAUSE)):
+                with suppress(BlockingIOError):
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    return
+                await asyncio.sleep(_END_PAUSE)
 
     async def _ensure(self, container_id: str) -> None:
         """Start its keeper unless it has one, which holds a lock for as long as it lives."""

@@ -573,6 +573,7 @@ class Runtime:
             except TimeoutError:
                 raise ContainerError(f"container {container_id} does not end though it was killed") from None
         await self._leave_group(container_id)
+        await self.keepers.until_gone(container_id)
         await self._rotation.unfollow(container_id)
         if not keep_log and not keep_files:
             await self._shipper.detach(container_id, self._paths(container_id).log)
