@@ -39,6 +39,8 @@ COUNTS_DISKS = Path("/sys/fs/cgroup/cgroup.controllers").exists()
 # Series that are there only when something is wrong, and those of which a lab has none.
 SELDOM = {"prometheus_sd_refresh_failures_total", "flota_worker_log_collectors_away"}
 SELDOM |= {"flota_certificate_expiry_timestamp_seconds", "flota_certificate_start_timestamp_seconds"}
+SELDOM |= {"flota_backup_failed", "flota_backup_overdue", "flota_schedule_last_run_failed"}
+SELDOM |= {"flota_volume_copies_behind"}
 
 
 @pytest.mark.needs("prometheus")

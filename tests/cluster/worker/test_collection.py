@@ -90,7 +90,9 @@ async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Clu
     images = cluster.machine.state / "images"
     images.mkdir(parents=True)
     run(*cluster.machine.entering("mount", "-t", "tmpfs", "-o", "size=18m", "tmpfs", str(images)))
-    await cluster.boot(insecure_registries=[registry.address])
+    # Marks that are never reached: only a pull that fails makes room.
+    settings = {"insecure_registries": [registry.address], "image_disk_high": 99, "image_disk_low": 98}
+    await cluster.boot(**settings)
     first = pulling(cluster, registry, "first", "shop/first:1", "sh", "-c", "while :; do :; done")
     first.spec.resources.limits.nano_cpus = 20_000_000
     await cluster.swarm.create(first)
@@ -99,7 +101,7 @@ async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Clu
     assert await cluster.machine.stop() == 0
     index = Path(f"/proc/{cluster.machine.pid}/root{images}/index.json")
     make_older(index, 3600)
-    await cluster.boot(insecure_registries=[registry.address])
+    await cluster.boot(**settings)
     second = pulling(cluster, registry, "second", "shop/second:1", "sh", "-c", "exit 0")
     await cluster.swarm.create(second)
     async with asyncio.timeout(PATIENCE):
@@ -114,7 +116,7 @@ async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Clu
     await eventually(lambda: not files.exists())
     assert await cluster.machine.stop() == 0
     make_older(index, 3600)
-    await cluster.boot(insecure_registries=[registry.address])
+    await cluster.boot(**settings)
     third = pulling(cluster, registry, "third", "shop/second:1", "sh", "-c", "exit 0")
     await cluster.swarm.create(third)
     await cluster.until(third, COMPLETE)

@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import os
 import platform
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -69,6 +70,8 @@ class Cluster:
 
     async def node(self, node_id: str, host: str, pull_limit: float = 0.5) -> ImageStore:
         identity = self.identity(node_id)
+        # The port is fixed, so each process of a parallel run takes addresses of its own.
+        host = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250}.{host.rpartition('.')[2]}"
         store = ImageStore(self.directory / f"{node_id}-images", pull_limit=pull_limit)
         await store.start()
         self._stack.push_async_callback(store.stop)
