@@ -250,7 +250,7 @@ def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
         ):
             assert inside(line.split())[0] == 0, line
         found = wrong()
-        assert [each.what.partition(":")[0] for each in found] == [
+        assert [each.what.partition(": ")[0] for each in found] == [
             "iptables-nft drops forwarded packets (iptables-nft)",
             "chain inet mine forward drops forwarded packets",
             "chain inet mine last drops forwarded packets",

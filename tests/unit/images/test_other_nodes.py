@@ -212,7 +212,7 @@ async def pulled(store: ImageStore, image: MadeImage, index: bytes = b"") -> str
     digests = (sha256(index), image.digest) if index else (image.digest,)
     openers = [partial(io.BytesIO, layer) for layer in image.layers]
     found = made(image.configuration, openers, names=(name,), digests=digests, manifest=image.manifest)
-    await store._adding.pulled(replace(found, indexes=(index,)))
+    await store._adding.pulled(replace(found, indexes=(index,) if index else ()))
     return digests[0]
 
 

@@ -198,6 +198,9 @@ class Source:
             if left:
                 # Random, so that layers are fetched from several nodes.
                 return random.choice(left)
+            if tries.passed:
+                # All have failed, perhaps at once.
+                await asyncio.sleep(_PAUSE * random.uniform(0.1, 0.2))
             tries.passed.clear()
             # Other nodes may have the image by now.
             found = await self._find(self._reference)
