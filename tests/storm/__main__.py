@@ -75,6 +75,7 @@ def _keep_evidence(storm, folder):
     happened = sorted(line for line in lines if line[0] is not None and line[0] < float("inf"))
     timeline = "".join(f"{record.clock(moment)} {record.time_of_day(moment)} {text}\n" for moment, text in happened)
     (folder / "timeline").write_text(timeline)
+    (folder / "services").write_text("".join(record.states))
 
 
 if __name__ == "__main__":

@@ -104,6 +104,8 @@ class Record:
     released: Released = field(default_factory=Released)
     # Findings of the last steps, as (time, text).
     unrecovered: list[tuple[float, str]] = field(default_factory=list)
+    # What the services were like when a wait was in vain.
+    states: list[str] = field(default_factory=list)
     leftovers: list[tuple[float, str]] = field(default_factory=list)
     defects: list[tuple[float, str]] = field(default_factory=list)
 

@@ -4,6 +4,7 @@ The job notes its runs in a file. The receiver is a web server on every manager'
 """
 
 import json
+import re
 import time
 from collections import Counter
 from contextlib import suppress
@@ -94,19 +95,37 @@ def instants_lost_or_doubled(record):
         before = state or before
 
 
+_COUNTED = re.compile(r"and (\d+) more; ")
+
+
 def notices_repeated(record):
     """Beginning and end alternate. A message may be repeated if a fault hits the leader as it is sent."""
     reported, ended = {}, set()
-    for moment, line in record.scheduled.notices:
+    notices = record.scheduled.notices
+    # A long message only counts its oldest lines: each may have been a beginning or an end.
+    counted = [(moment, int(found[1])) for moment, line in notices if (found := _COUNTED.match(line))]
+    excused = 0
+
+    def is_excused(moment):
+        nonlocal excused
+        if excused >= sum(count for at, count in counted if at <= moment + 1):
+            return False
+        excused += 1
+        return True
+
+    for moment, line in notices:
+        if _COUNTED.match(line):
+            continue
         text = line.removeprefix("Resolved: ")
         if line != text:
-            if reported.pop(text, None) is None and text not in ended:
+            if reported.pop(text, None) is None and text not in ended and not is_excused(moment):
                 yield moment, f"resolved, and never reported: {text}"
             ended.add(text)
             continue
         # Each failed update is reported, and two may fail alike.
         if text in reported and not text.startswith("the update of"):
             sent = reported[text]
-            if not any(event.silent and abs(event.began - sent) < 3 for event in record.events):
+            is_hit = any(event.silent and abs(event.began - sent) < 3 for event in record.events)
+            if not is_hit and not is_excused(moment):
                 yield moment, f"reported again: {text}"
         reported[text] = moment

@@ -113,7 +113,14 @@ class Storm:
                     return found
             time.sleep(step)
         self.record.unrecovered.append((now(), f"not within {_PATIENCE:.0f} s: {what}"))
+        self._describe_services(what)
         return None
+
+    def _describe_services(self, what):
+        """For whoever looks into a finding: the services are gone when the storm has ended."""
+        script = "flota service ls; for one in $(flota service ls -q); do flota service explain $one; done"
+        said = self.lab.nodes[self._manager()].exec(["sh", "-c", script], check=False)
+        self.record.states.append(f"{self.record.clock(now())} not in time: {what}\n{said.stdout}{said.stderr}\n")
 
     def wait_until_back(self, nodes):
         def is_back(name):

@@ -1,0 +1,28 @@
+"""The update of a version that works ends, whatever happens to a node while it passes its gate."""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from tests.simulation.orchestration.test_releases import COMPLETED, ROLLED_BACK, running
+from tests.simulation.orchestration.test_silence import away, story
+from tests.simulation.orchestration.weather import Weather
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20))])
+@story(4)
+async def test_a_gated_update_ends(world: Weather, seed) -> None:
+    random = Random(seed)
+    flags = {"update_failure_action": "rollback", "update_monitor": "2s", "canary_too_few": "rollback"}
+    web = await running(world, 2, canary="50%:15s", release_command="true", **flags)
+    for number in range(6):
+        web.rate = random.choice((0.0, 100.0, 100.0))
+        await web.update(env_add=[f"N={number}"])
+        await asyncio.sleep(random.uniform(0, 55))
+        await away(random.choice((2, 8, 22)), random.choice(world.programs(web.id)).machine)
+        if random.random() < 0.3:
+            web.change_leader()
+        await asyncio.sleep(90)
+        assert web.service.update_status.state in (COMPLETED, ROLLED_BACK), f"{web.service}\n{world.picture()}"
+        assert (web.replicas().total(), web.canaries()) == (2, [])
