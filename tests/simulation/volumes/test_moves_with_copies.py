@@ -1,19 +1,21 @@
 """Another node has a whole state at each step of a move, and an older state never takes the place of a newer one."""
 
 import asyncio
+import copy
 from dataclasses import replace
 
 import pytest
 
 from flota.manager.controllers.moves import writes
 from flota.rpc.errors import FailedPrecondition
+from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import Driver, Mount
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
 from flota.worker.transfer import journal
 from flota.worker.volume_copies import Copies
-from tests.simulation.orchestration.test_homes import machines, set_swarm
+from tests.simulation.orchestration.test_homes import errors, machines, set_swarm
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.test_stories import home, promote, story
 from tests.simulation.volumes.test_storms import begin_move, deploy
@@ -194,3 +196,27 @@ async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_
     await asyncio.sleep(20)
     assert not isinstance(await promote(world), Exception)
     await has_followed(holder, 2)
+
+
+@story("copies=2,every=5s", nodes=2)
+async def test_a_service_is_pointed_at_a_volume_that_has_moved_since_the_swarms_backup(world, service_id):
+    """The steps of docs/backups.md."""
+    [source], saved = machines(world, service_id), copy.deepcopy(home(world))
+    [target] = (one for one in world.machines if one is not source)
+    assert not await begin_move(world, "data", target.id)
+    await asyncio.sleep(20)
+    await world.update(service_id, lambda spec: setattr(spec.replicated, "replicas", 0))
+    await asyncio.sleep(20)
+    saved.meta.CopyFrom(home(world).meta)
+    await world.store.update(lambda tx: tx.update(saved))
+    await world.update(service_id, lambda spec: setattr(spec.replicated, "replicas", 1))
+    await asyncio.sleep(20)
+    assert "after a restore of the swarm the volume of" in errors(world, service_id)
+
+    def point(spec):
+        spec.task.placement.constraints.append(f"node.id=={target.id}")
+        spec.task.container.mounts[0].CopyFrom(parse_mount("source=data,target=/0,on-loss=empty"))
+
+    await world.update(service_id, point)
+    await asyncio.sleep(20)
+    assert (machines(world, service_id), home(world).node_id) == ([target], target.id)
