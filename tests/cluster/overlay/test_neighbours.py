@@ -250,12 +250,13 @@ def test_doctor_says_what_blocks_and_its_remedies_work(tmp_path: Path) -> None:
         ):
             assert inside(line.split())[0] == 0, line
         found = wrong()
-        assert [each.what.partition(":")[0] for each in found] == [
+        assert [each.what.partition(": ")[0] for each in found] == [
             "iptables-nft drops forwarded packets (iptables-nft)",
             "chain inet mine forward drops forwarded packets",
             "chain inet mine last drops forwarded packets",
             "ufw keeps other nodes from 2377/tcp, for managers",
             "ufw keeps other nodes from 7946/tcp, for images from other nodes",
+            "ufw keeps other nodes from 7954:7961/tcp, for volumes from other nodes",
             "ufw keeps other nodes from 51821/udp, for encrypted networks",
         ]
         for each in found[:3]:

@@ -7,6 +7,7 @@ import pytest
 
 from flota.manager.controllers.notifications.conditions import look
 from flota.manager.operations import following, notifiers
+from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
 from flota.v1.local_pb2 import ResolveImageResponse
 from tests.simulation.orchestration.followed import digest, followed
@@ -169,3 +170,56 @@ async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
         world.servers.image = ResolveImageResponse(digest=digest("an id"), media_type=config)
         await asyncio.sleep(400)
         assert (world.task_ids("web"), bool(world.service("shop_web").followed_image.error)) == (tasks, True)
+
+
+@story
+async def test_a_canary_may_take_longer_than_a_deploy_may_stand_still():
+    async with followed() as world:
+        more = "x-flota: {routes: [web.test], canary: '10%:20m', canary_too_few: continue}"
+        await world.follow(shop(1, more))
+        await world.push(shop(2, more))
+        assert world.state == ("deploying", "c1")
+        await asyncio.sleep(1300)
+        assert (world.state, world.container().env) == (("synced", "c2"), ["V=2"])
+
+
+@story
+async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
+    async with followed() as world:
+        more = "x-flota: {routes: [web.test], replicas_max: 9, target_requests: 10}"
+        await world.follow(shop(1, more), undo_drift=True)
+        await world.store.update(lambda tx: set_scale(tx, world.service("shop_web"), 4, "load", world.clock.now()))
+        await asyncio.sleep(200)
+        assert (world.state, len(world.deploys())) == (("synced", "c1"), 1)
+        await world.push(shop(2, more))
+        await world.push(shop("bad", more))
+        assert (world.state, len(world.task_ids("web"))) == (("failed", "c2"), 4)
+
+
+@story
+async def test_a_dead_node_holds_up_neither_a_commit_nor_an_image():
+    async with followed() as world:
+        more = f"deploy: {{mode: global}}, {FOLLOWS}"
+        await world.follow(shop(1, more))
+        await world.kill(next(iter(world.store.nodes)).id)
+        await world.push(shop(2, more))
+        assert world.state == ("synced", "c2")
+        for version in "23":
+            world.servers.push_image(version)
+            await asyncio.sleep(400)
+            images = {task.spec.container.image for task in world.up(world.service("shop_web").id)}
+            assert images == {f"app:1@{digest(version)}"}
+
+
+@story
+async def test_commits_that_come_during_a_deploy_wait_and_only_the_last_is_deployed():
+    async with followed() as world:
+        more = "deploy: {replicas: 2, update_config: {delay: 10m}}"
+        await world.follow(shop(1, more))
+        await world.push(shop(2, more))
+        await world.push(shop("bad", more))
+        await world.push(shop(4))
+        assert (world.state, world.container().env) == (("deploying", "c1"), ["V=2"])
+        await asyncio.sleep(900)
+        assert world.state == ("synced", "c4")
+        assert sorted(world.deploys().values()) == [f"commit c{number} of main" for number in (1, 2, 4)]
