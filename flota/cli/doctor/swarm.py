@@ -53,6 +53,8 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
         case InfoResponse.STATE_ERROR if info.is_clone:
             cause, _, remedy = info.error.rpartition("): ")
             yield failure("swarm", f"{cause})", remedy)
+        case InfoResponse.STATE_ACTIVE if info.error.startswith("no session with a manager"):
+            yield failure("swarm", info.error, f"tasks run on meanwhile; {NO_LEADER} on one that is left")
         case InfoResponse.STATE_ACTIVE if info.error:
             yield failure("swarm", info.error, "flota service logs and journalctl -u flota say more")
         case InfoResponse.STATE_ACTIVE:
