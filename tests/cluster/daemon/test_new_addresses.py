@@ -120,7 +120,7 @@ def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) 
         shutil.copytree(original.disk / "flota" / name, clone.disk / "flota" / name, symlinks=True)
     shutil.copy(original.disk / "flota" / "node.json", clone.disk / "flota")
     lab.start("w2")
-    wait_until(lambda: "this machine is a clone" in doctor(clone), "the clone knows")
+    wait_until(lambda: "is a clone and takes no part" in doctor(clone), "the clone knows")
     assert "flota swarm leave" in doctor(clone)
     wait_until(lambda: f"{clone.address} is a clone of {of}" in doctor(m1), "the manager knows")
     assert "is a clone" in clone.exec(["flota", "swarm", "join", m1.address], check=False).stderr
