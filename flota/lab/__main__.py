@@ -52,7 +52,15 @@ def lab(ctx: click.Context) -> None:
 @click.option(
     "--subnet", metavar="CIDR", default="", help="A /24 of 198.18.0.0/15 for the nodes (default: a free one)."
 )
-def up(name: str, managers: int, workers: int, load: tuple[Path, ...], no_swarm: bool, subnet: str) -> None:
+@click.option(
+    "--site",
+    metavar="public|nat|home=NODE[,NODE...]",
+    multiple=True,
+    help="Put nodes behind a 1:1 NAT or a home router (can be repeated); the others get public addresses.",
+)
+def up(
+    name: str, managers: int, workers: int, load: tuple[Path, ...], no_swarm: bool, subnet: str, site: tuple[str, ...]
+) -> None:
     """Boot a swarm and wait until every node is ready."""
     start = time.monotonic()
     dim, reset = ("\033[2m", "\033[0m") if sys.stdout.isatty() else ("", "")
@@ -60,7 +68,7 @@ def up(name: str, managers: int, workers: int, load: tuple[Path, ...], no_swarm:
     def say(line: str) -> None:
         click.echo(f"{dim}· {line} ({time.monotonic() - start:.1f} s){reset}")
 
-    one = Lab.up(name, managers, workers, load, swarm=not no_swarm, subnet=subnet, say=say)
+    one = Lab.up(name, managers, workers, load, swarm=not no_swarm, subnet=subnet, sites=site, say=say)
     option = "" if name == "lab" else f"--name {name} "
     _table([("NODE", "ADDRESS", "ROLE"), *((node.name, node.address, _role(node.name)) for node in one.nodes.values())])
     tries = [
@@ -164,6 +172,14 @@ def partition(name: str, a: str, b: str | None, one_way: bool) -> None:
     other = b.split(",") if b is not None else [node for node in one.nodes if node not in side]
     one.partition(side, other, one_way=one_way)
     click.echo(f"{' '.join(side)} | {' '.join(other)}")
+
+
+@lab.command()
+@_NAME
+@click.argument("node")
+def renumber(name: str, node: str) -> None:
+    """The router of a node's home gets another public address."""
+    click.echo(Lab.find(name).renumber(node))
 
 
 @lab.command()

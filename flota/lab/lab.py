@@ -23,9 +23,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from flota.lab import busybox, cgroups, layout, machine, wire
+from flota.lab import busybox, cgroups, layout, machine, routers, wire
 from flota.lab.errors import LabError, NoSuchLab
 from flota.lab.init import Boot
+from flota.lab.sites import HOME, Site, ports_of
 from flota.worker.runtime import cgroup_tuning
 
 if TYPE_CHECKING:
@@ -44,10 +45,13 @@ def _ignore(line: str) -> None:
 class LabNode:
     """One node, up or down."""
 
-    def __init__(self, lab: str, name: str, address: str) -> None:
+    def __init__(self, lab: str, name: str, address: str, site: Site | None = None) -> None:
         self._lab = lab
         self.name = name
+        self.site = site
+        # What it advertises, and what its interface has: they differ behind a 1:1 NAT.
         self.address = address
+        self.local_address = site.local_address(name) if site else address
         self.ipv6_address = layout.ipv6_of(address)
 
     @property
@@ -145,7 +149,9 @@ class Lab:
         self.name = name
         self.plan = plan
         addresses = plan.addresses() if plan else {}
-        self.nodes = {node: LabNode(name, node, address) for node, address in addresses.items()}
+        self.sites = plan.sites if plan else []
+        site_of = {node: site for site in self.sites for node in site.nodes}
+        self.nodes = {node: LabNode(name, node, address, site_of.get(node)) for node, address in addresses.items()}
 
     @classmethod
     def up(
@@ -159,6 +165,7 @@ class Lab:
         command: Sequence[str] = (),
         heartbeat: float = 0,
         subnet: str = "",
+        sites: Sequence[str] = (),
         furnish: Callable[[Path], None] | None = None,
         forked: bool = False,
         say: Callable[[str], None] = _ignore,
@@ -168,6 +175,7 @@ class Lab:
         `load` are images for every node, beside busybox:latest. `command` runs on each node in place of flota's
         daemon; there are neither images nor a swarm then. `heartbeat` is the swarm's period in seconds, 0 its own
         default: a node that misses three is DOWN. `subnet` is a /24 of 198.18.0.0/15, by default a free one.
+        `sites` put nodes on an Internet of the lab's own instead, or behind routers: "nat=w1,w2", "home=w3".
         `furnish` puts things on the nodes' disks, which are the directories called like them in the one it is given:
         there are neither images nor a swarm but those. With `forked` the first daemons are forked from one process:
         they are there sooner, and share the memory of the imported modules. Raises LabError, and then nothing is left.
@@ -182,7 +190,7 @@ class Lab:
         machine.check_tools()
         # Nodes cannot do that: each has a cgroup namespace of its own.
         cgroup_tuning.free()
-        plan = layout.claim(name, managers, workers, tuple(command), subnet)
+        plan = layout.claim(name, managers, workers, tuple(command), subnet, tuple(sites))
         lab = cls(name, plan)
         try:
             if furnish is not None:
@@ -191,8 +199,9 @@ class Lab:
                 furnish(disks)
             with lab._launcher(forked and not command) as boot:
                 switch = lab._boot_switch(boot)
+                lab._boot_routers(boot, switch.pid)
                 lab._boot(list(lab.nodes), boot, forked=forked and not command)
-            say(f"{len(lab.nodes)} nodes are up on {plan.subnet}")
+            say(f"{len(lab.nodes)} nodes are up {f'in {len(lab.sites)} sites' if sites else f'on {plan.subnet}'}")
             if not command and furnish is None:
                 lab._form(load, swarm, heartbeat, say)
             switch.go()
@@ -277,7 +286,16 @@ class Lab:
             raise LabError(f"a node cannot be on both sides: {', '.join(sorted(both))}")
         if not a or not b:
             raise LabError("a partition needs a node on either side")
-        wire.partition(self._switch(), a, b, one_way=one_way)
+        wire.partition(self._switch(), ports_of(a, self.sites), ports_of(b, self.sites), one_way=one_way)
+
+    def renumber(self, node: str) -> str:
+        """The router of a node's home gets another public address, which is returned. Raises LabError."""
+        site = self.node(node).site
+        if site is None or site.kind != HOME:
+            raise LabError(f"node {node} is behind no home router (flota lab up --site home={node} has it so)")
+        if (pid := machine.find(self.name).get(site.router)) is None:
+            raise LabError(f"the router of node {node} is gone (flota lab down --name {self.name} removes the rest)")
+        return routers.renumber(pid, site)
 
     def heal(self) -> None:
         """End all partitions."""
@@ -313,7 +331,8 @@ class Lab:
             yield partial(machine.boot, self.name)
             return
         first = next(iter(self.nodes))
-        launcher = machine.Launcher(self.name, [layout.SWITCH, *self.nodes], self._daemon(first))
+        names = [layout.SWITCH, *self.nodes, *(site.router for site in self.sites if site.router)]
+        launcher = machine.Launcher(self.name, names, self._daemon(first))
         try:
             yield launcher.boot
         finally:
@@ -326,6 +345,14 @@ class Lab:
         switch.wait_until_ready()
         wire.lay(self.name, self.plan, switch.pid)
         return switch
+
+    def _boot_routers(self, boot: BootMachine, switch: int) -> None:
+        for site in self.sites:
+            if site.router:
+                router = boot(site.router, Boot(site.router, layout.cgroup(self.name, site.router), switch))
+                router.wait_until_ready()
+                routers.connect(switch, router.pid, site)
+                router.go()
 
     def _boot(self, names: Sequence[str], boot: BootMachine | None = None, *, forked: bool = False) -> None:
         """Boot nodes, all at once. The switch must be there."""
@@ -345,7 +372,7 @@ class Lab:
                 node.run_directory.parent.mkdir(exist_ok=True)
                 node.run_directory.unlink(missing_ok=True)
                 node.run_directory.symlink_to(f"/proc/{one.pid}/root/run")
-                wire.plug(switch, one.name, one.pid, node.address)
+                wire.plug(switch, one.name, one.pid, node.local_address, node.site)
                 one.go()
         except BaseException:
             for one in booting:

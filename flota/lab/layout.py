@@ -19,6 +19,7 @@ from pathlib import Path
 
 from flota.lab import cgroups
 from flota.lab.errors import LabError
+from flota.lab.sites import Site, host_number, parse
 
 RUN = Path("/run/flota-lab")
 STATE = Path("/var/lib/flota-lab")
@@ -98,12 +99,25 @@ class Plan:
     subnet: str
     # What each node runs in place of flota's daemon; empty = the daemon.
     command: tuple[str, ...] = ()
+    # As `lab up --site` takes them; none = all nodes are in the subnet.
+    site_specs: tuple[str, ...] = ()
+
+    @property
+    def names(self) -> list[str]:
+        """Of its nodes."""
+        counts = (("m", self.managers), ("w", self.workers))
+        return [f"{letter}{number}" for letter, count in counts for number in range(1, count + 1)]
+
+    @property
+    def sites(self) -> list[Site]:
+        """None, or such that each node is in one. Raises LabError."""
+        return parse(self.site_specs, self.names)
 
     def addresses(self) -> dict[str, str]:
-        """Each node's address: managers from .11, workers from .101."""
+        """The address that each node advertises."""
         hosts = ipaddress.ip_network(self.subnet).network_address
-        managers = {f"m{number}": str(hosts + 10 + number) for number in range(1, self.managers + 1)}
-        return managers | {f"w{number}": str(hosts + 100 + number) for number in range(1, self.workers + 1)}
+        in_sites = {node: site.address(node) for site in self.sites for node in site.nodes}
+        return {node: in_sites.get(node, str(hosts + host_number(node))) for node in self.names}
 
     @property
     def host_address(self) -> str:
@@ -119,7 +133,8 @@ class Plan:
         """The plan of a lab; None when there is none (its maker was killed very early)."""
         try:
             values = json.loads((run_directory(lab) / "lab.json").read_text())
-            return cls(values["managers"], values["workers"], values["subnet"], tuple(values["command"]))
+            sites = tuple(values.get("site_specs", ()))
+            return cls(values["managers"], values["workers"], values["subnet"], tuple(values["command"]), sites)
         except (FileNotFoundError, ValueError, KeyError):
             return None
 
@@ -135,12 +150,15 @@ def machine_lock() -> Iterator[None]:
         os.close(descriptor)
 
 
-def claim(lab: str, managers: int, workers: int, command: tuple[str, ...], subnet: str = "") -> Plan:
+def claim(
+    lab: str, managers: int, workers: int, command: tuple[str, ...], subnet: str = "", sites: tuple[str, ...] = ()
+) -> Plan:
     """Take the name and a subnet, a free one if none is asked for. Raises LabError when either is taken."""
     with machine_lock():
         if lab in names():
             raise LabError(f"lab {lab} is there already (flota lab down --name {lab} removes it)")
-        plan = Plan(managers, workers, _asked_subnet(subnet) if subnet else _free_subnet(), command)
+        plan = Plan(managers, workers, _asked_subnet(subnet) if subnet else _free_subnet(), command, sites)
+        parse(sites, plan.names)
         run_directory(lab).mkdir(parents=True)
         plan.write(lab)
     return plan

@@ -1,7 +1,8 @@
 """The network of a lab: one bridge in the switch's network namespace, a cable to each node and one to this machine.
 
-A port of the bridge has its node's name. There is no route to anywhere else. Partitions are rules in the switch, so
-they outlive a node's death and nothing on the nodes can tell them from a broken network.
+A port of the bridge has its node's name. There is no route to anywhere else. With sites (sites.py) nodes are on other
+bridges of that namespace, which this machine has no cable to. Partitions are rules in the switch, so they outlive a
+node's death and nothing on the nodes can tell them from a broken network.
 """
 
 import ipaddress
@@ -10,6 +11,7 @@ from collections.abc import Collection, Sequence
 
 from flota.lab import layout
 from flota.lab.errors import LabError
+from flota.lab.sites import INTERNET, Site
 
 _BRIDGE = "switch"
 _HOST_PORT = "host"
@@ -23,11 +25,16 @@ def _run(argv: Sequence[str], script: str = "") -> str:
     return done.stdout
 
 
-def _ip(lines: Sequence[str], pid: int | None = None) -> None:
+def ip(lines: Sequence[str], pid: int | None = None) -> None:
     """Commands for ip(8), in the network namespace of `pid` or this machine's."""
     where = [f"/proc/{pid}/ns/net"] if pid else []
     enter = ["nsenter", f"--net={where[0]}"] if where else []
     _run([*enter, "ip", "-batch", "-"], "".join(f"{line}\n" for line in lines))
+
+
+def inside(pid: int, argv: Sequence[str], script: str = "") -> str:
+    """Run a command in the network namespace of `pid`."""
+    return _run(["nsenter", f"--net=/proc/{pid}/ns/net", *argv], script)
 
 
 def _hardware_address(address: str) -> str:
@@ -38,15 +45,15 @@ def _hardware_address(address: str) -> str:
 def lay(lab: str, plan: layout.Plan, switch: int) -> None:
     """Make the bridge and the cable to this machine."""
     link = layout.host_link(lab)
-    _ip(
+    bridges = {_BRIDGE, *(name for site in plan.sites for name in (INTERNET, site.bridge))}
+    ip(
         [
-            f"link add name {_BRIDGE} type bridge stp_state 0 mcast_snooping 0",
-            f"link set dev {_BRIDGE} up",
+            *(f"link add name {name} up type bridge stp_state 0 mcast_snooping 0" for name in bridges),
             "link set dev lo up",
         ],
         switch,
     )
-    _ip(
+    ip(
         [
             f"link add name {link} address {_hardware_address(plan.host_address)} type veth "
             f"peer name {_HOST_PORT} netns {switch}",
@@ -55,24 +62,25 @@ def lay(lab: str, plan: layout.Plan, switch: int) -> None:
             f"link set dev {link} up",
         ]
     )
-    _ip([f"link set dev {_HOST_PORT} master {_BRIDGE} up"], switch)
+    ip([f"link set dev {_HOST_PORT} master {_BRIDGE} up"], switch)
 
 
-def plug(switch: int, node: str, pid: int, address: str) -> None:
-    """Give a node its cable and its addresses."""
-    _ip(
+def plug(switch: int, node: str, pid: int, address: str, site: Site | None = None) -> None:
+    """Give a node its cable and its addresses; in a site only one of IPv4."""
+    ip(
         [
             f"link add name {node} type veth peer name eth0 address {_hardware_address(address)} netns {pid}",
-            f"link set dev {node} master {_BRIDGE} up",
+            f"link set dev {node} master {site.bridge if site else _BRIDGE} up",
         ],
         switch,
     )
-    _ip(
+    ip(
         [
             "link set dev lo up",
             f"address add {address}/24 dev eth0",
-            f"address add {layout.ipv6_of(address)}/64 dev eth0 nodad",
+            *([] if site else [f"address add {layout.ipv6_of(address)}/64 dev eth0 nodad"]),
             "link set dev eth0 up",
+            *([f"route add default via {site.gateway}"] if site and site.gateway else []),
         ],
         pid,
     )
@@ -81,12 +89,12 @@ def plug(switch: int, node: str, pid: int, address: str) -> None:
 def cut(switch: int, node: str) -> None:
     """Take a node's cable away. No error when there is none."""
     if node in ports(switch):
-        _ip([f"link delete dev {node}"], switch)
+        ip([f"link delete dev {node}"], switch)
 
 
 def ports(switch: int) -> set[str]:
-    """The nodes that have a cable."""
-    shown = _run(["nsenter", f"--net=/proc/{switch}/ns/net", "ip", "-brief", "link", "show", "master", _BRIDGE])
+    """The machines that have a cable."""
+    shown = inside(switch, ["ip", "-brief", "link", "show", "type", "veth"])
     return {line.split("@")[0].split()[0] for line in shown.splitlines()} - {_HOST_PORT}
 
 
@@ -106,7 +114,7 @@ def heal(switch: int) -> None:
 
 
 def _nft(switch: int, rules: Sequence[str]) -> None:
-    _run(["nsenter", f"--net=/proc/{switch}/ns/net", "nft", "-f", "-"], "\n".join(rules) + "\n")
+    inside(switch, ["nft", "-f", "-"], "\n".join(rules) + "\n")
 
 
 def remove_host_link(lab: str) -> None:
