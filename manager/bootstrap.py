@@ -22,7 +22,7 @@ from flota.v1.local_pb2 import InitRequest
 from flota.v1.network_options import DEFAULT_NETWORK, apply_default
 from flota.v1.objects_pb2 import Certificate, Cluster, Network, Node
 from flota.v1.specs_pb2 import CaConfig, ClusterSpec
-from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, OnLoss
+from flota.v1.types_pb2 import Driver, IpamConfig, NodeRole, NodeTunnels, OnLoss
 
 CLUSTER_NAME = "default"
 INGRESS_NETWORK = "ingress"
@@ -80,6 +80,7 @@ def create_cluster(
         data_path_port=init.data_path_port or DEFAULT_DATA_PATH_PORT,
         feature_level=LEVEL,
     )
+    cluster.spec.node_tunnels = cluster.spec.node_tunnels or NodeTunnels.NODE_TUNNELS_REQUIRED
     cluster.spec.volume_on_loss = cluster.spec.volume_on_loss or OnLoss.ON_LOSS_WAIT
     cluster.spec.ca.signing_certificate = cluster.spec.ca.signing_key = b""
     cluster.root_ca.certificate = root_pem

@@ -89,10 +89,11 @@ class DesiredState:
             return Viewpoint(self.node_id, self.underlay.address)
         return Viewpoint(
             self.node_id,
-            self.underlay.address,
+            self.underlay.vtep,
             network.spec.ingress,
             versions(network, self.underlay),
             self.encryption.keys_with_session(network_id),
+            self.underlay.ways,
         )
 
     def mesh(self) -> dict[str, Ports]:

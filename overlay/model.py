@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 
 from flota.overlay.dns.names import NameTable
-from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.node_addresses import is_tunnel_key, node_address
 from flota.v1.objects_pb2 import Network
 from flota.v1.packed_addresses import packed_address
@@ -28,6 +28,8 @@ class Model:
         self.networks: dict[str, Network] = {}
         # Those of this node alone: managers do not know them.
         self.local: set[str] = set()
+        # Empty in a swarm that is in one private network.
+        self.wan_nodes: dict[str, WanNode] = {}
         self._peers: dict[str, dict[str, NetworkPeer]] = {}
         self._services: dict[str, dict[str, NetworkService]] = {}
         self._names: dict[str, NameTable] = {}
@@ -43,6 +45,20 @@ class Model:
             self.revision += 1
         return touched
 
+    def apply_nodes(self, changes: Iterable[AssignmentChange], complete: bool) -> bool:
+        """Take over the changes of `wan_nodes`; returns whether there were any."""
+        told = [change for change in changes if change.HasField("wan_node")]
+        if not told and not complete:
+            return False
+        nodes = {} if complete else dict(self.wan_nodes)
+        for change in told:
+            node = change.wan_node
+            nodes.pop(node.id, None)
+            if change.action != AssignmentChange.ACTION_REMOVE and _is_usable(node):
+                nodes[node.id] = node
+        before, self.wan_nodes = self.wan_nodes, nodes
+        return before != nodes
+
     def peers(self, network_id: str) -> Iterable[NetworkPeer]:
         return self._peers.get(network_id, {}).values()
 
@@ -55,6 +71,7 @@ class Model:
 
     def assignments(self) -> Iterator[AssignmentChange]:
         """A complete set that leads to this model, without the networks of this node alone."""
+        yield from (AssignmentChange(wan_node=node) for node in self.wan_nodes.values())
         for network_id, network in self.networks.items():
             if network_id not in self.local:
                 yield AssignmentChange(network=network)
@@ -136,6 +153,11 @@ class Model:
             if (service.network_id, service.service_id) not in services:
                 touched.update(self._set_service(service, removal=True))
         return touched
+
+
+def _is_usable(node: WanNode) -> bool:
+    addresses = (node.vtep, node.open_address, node.local_address)
+    return bool(node.vtep) and is_tunnel_key(node.key) and all(node_address(one) == one for one in addresses)
 
 
 def _usable(peer: NetworkPeer) -> NetworkPeer:

@@ -35,7 +35,7 @@ from flota.overlay.ingress.loader import Publisher, in_use
 from flota.overlay.ingress.proxies import Proxies
 from flota.overlay.kernel import libnftables, namespaces, sockets
 from flota.overlay.kernel.node_ranges import read_ranges
-from flota.overlay.kernel.own_addresses import interface_of
+from flota.overlay.kernel.own_addresses import interface_of, source_toward
 from flota.overlay.kernel.threads import KernelThread, NamespaceThreads, open_home
 from flota.overlay.kernel_repair import KernelRepair
 from flota.overlay.liveness.probes import Probes
@@ -45,6 +45,7 @@ from flota.overlay.reconciler import Reconciler
 from flota.overlay.sandbox import Sandbox, host_sandbox, is_on_host, task_sandbox
 from flota.overlay.vxlan.segments import Segments
 from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.wan.tunnels import Wan
 from flota.overlay.wireguard.encryption import Encryption
 from flota.overlay.wireguard.keys import LIFE, SETTLE
 from flota.v1.dispatcher_pb2 import AssignmentChange
@@ -138,6 +139,10 @@ class Network:
             lambda: filter(None, map(self._model.networks.get, self._wanted.in_use())),
             lambda: self._reconciler.touch(self._wanted.in_use()),
         )
+        self.wan = Wan(self._model, self._underlay, self._kernel, self._follow_underlay)
+        await self.wan.start(self._run_directory, self.encryption.implementation)
+        self._tunnelling = asyncio.create_task(lasting(self.wan.run, "tunnels between nodes"))
+        self._awaiting = asyncio.create_task(lasting(self._await_interface, "the interface with the node's address"))
         self._reconciler.on_refusal = self._repair.check_now
         self._repairing = asyncio.create_task(lasting(self._repair.run, "repair of the overlay's kernel state"))
         self._reconciling = essential(self._reconciler.run(), "the overlay's reconciler")
@@ -147,6 +152,7 @@ class Network:
     async def stop(self) -> None:
         """Stop serving names. Namespaces and links of attached tasks stay: containers outlive the worker."""
         await cancel(self._reconciling, self._tidying, self._stocking_up, self._repairing, self._preparing)
+        await cancel(self._tunnelling, self._awaiting)
         await self.encryption.stop()
         await self._proxies.stop()
         for server in self._servers.values():
@@ -163,7 +169,10 @@ class Network:
         Names follow at once; links and forwarding entries within milliseconds, in the background.
         """
         is_first = complete and not self._model.complete
+        changes = list(changes)
         touched = self._model.apply(changes, complete)
+        if self._model.apply_nodes(changes, complete) or is_first:
+            self.wan.follow(self._node_id)
         if is_first:
             # Rounds before it did nothing, also for networks that managers do not know.
             touched |= self._wanted.in_use()
@@ -259,7 +268,7 @@ class Network:
     def view(self) -> View:
         """What a checkup looks at."""
         tasks = tuple(self._tasks[task_id] for task_id in self._servers if task_id in self._tasks)
-        return View(self._run_directory, self._node_id, self._vxlan_port, self._model, tasks)
+        return View(self._run_directory, self._node_id, self._vxlan_port, self._model, tasks, self.wan.way_to)
 
     async def settled(self) -> None:
         """Wait until the kernel has what `apply` was last told (or has refused it). For tests and measurements."""
@@ -428,11 +437,24 @@ class Network:
     async def enroll(self, node_id: str, local_address: str, vxlan_port: int) -> None:
         """The node joins a cluster, or has another address. Attached tasks stay attached. Raises OverlayError."""
         await self._set_membership(node_id, local_address, vxlan_port, self._linger)
-        self._reconciler.touch(self._wanted.in_use())
-        await cancel(self._preparing)
+        self._follow_underlay()
+        await cancel(self._preparing, self._awaiting)
+        self._awaiting = asyncio.create_task(lasting(self._await_interface, "the interface with the node's address"))
         if self._linger:
             # Only the first task would wait for that.
             self._preparing = asyncio.create_task(lasting(self._make_ready, "the node's nftables rules"))
+
+    def _follow_underlay(self) -> None:
+        self._reconciler.touch(self._wanted.in_use())
+
+    async def _await_interface(self) -> None:
+        """No interface may have the node's address just yet: a VPN often comes up later, and has a smaller MTU."""
+        while self._underlay.is_translated:
+            await asyncio.sleep(_QUIET)
+            if source_toward(self._local_address) == self._local_address:
+                await self._set_membership(self._node_id, self._local_address, self._vxlan_port, self._segments.linger)
+                self._follow_underlay()
+                self.wan.reach_changed()
 
     async def _make_ready(self) -> None:
         await self._kernel.call(self._segments.make_ready)
@@ -447,6 +469,7 @@ class Network:
         if self._preparing is not None:
             self._preparing.cancel()
         self.encryption.confirmed(())
+        await self.wan.leave()
         await self._reconciler.release_ingress()
         await self._kernel.call(lambda: self._segments.tidy(at_once=True))
         await self._set_membership("", NO_ENDPOINT, VXLAN_PORT, 0.0)

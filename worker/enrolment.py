@@ -15,7 +15,7 @@ from flota.door.door import Door
 from flota.overlay import Network
 from flota.rpc.auth.identity import Identity
 from flota.v1.network_devices import reported
-from flota.v1.objects_pb2 import NodeDescription
+from flota.v1.objects_pb2 import NodeDescription, NodeReach
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import TaskStatus
 from flota.worker import metrics
@@ -119,11 +119,14 @@ class Enrolment:
         stack = self._stack
         await self.describe_addresses()
         self._network.encryption.keys_changed = self._runtime.volumes.changed = self.description.refresh_soon
+        self._network.wan.reach_changed = self.description.refresh_soon
         shared = self._images.shared
         host = self._network.listen_address
         port = await serving.serve(shared, self.identity, host, self.session.image_access, stack)
         self._images.on_change(lambda: self.description.hold(serving.report(shared, port)))
-        self._images.nodes = OtherNodes(self.identity, self.session.image_holders, self.session.claim_layer)
+        self._images.nodes = OtherNodes(
+            self.identity, self.session.image_holders, self.session.claim_layer, self._network.wan.way_to
+        )
         self._images.ask_for_needs(self.session.needed_images)
         stack.callback(self._images.leave_cluster)
         await self._logs.start()
@@ -144,6 +147,7 @@ class Enrolment:
     async def stop(self) -> None:
         """End the membership. Assigned tasks and networks stay as they are."""
         self._network.encryption.keys_changed = self._runtime.volumes.changed = lambda: None
+        self._network.wan.reach_changed = lambda: None
         await self._stack.aclose()
 
     async def describe_addresses(self) -> None:
@@ -182,9 +186,15 @@ class Enrolment:
             _network_devices(),
             door_faults=self._door.faults,
             address_ranges=self._addresses.ranges,
+            reach=self._reach(),
         )
 
+    def _reach(self) -> NodeReach:
+        return self._network.wan.reach([*self._config.managers, *self._config.join_addresses])
+
     def _is_outdated(self) -> bool:
+        if self._reach() != self.description.current.reach:
+            return True
         return self._runtime.volumes.directory_changed() or self._has_other_devices()
 
     def _has_other_devices(self) -> bool:

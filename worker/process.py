@@ -327,6 +327,7 @@ class Worker:
         add_ContainersServicer_to_server(calls, server)
         backups = BackupServicer(state, self._description.hostname, self._runtime, self._shadows.take)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
+        way_to = self._network.wan.way_to
         self._reverse_calls = ReverseCalls(
             {
                 "flota.v1.Agent": agent,
@@ -339,8 +340,8 @@ class Worker:
                     self._describe_addresses,
                 ),
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
-                "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership),
-                "flota.v1.VolumeRounds": RoundCalls(self._copies, self._shadows, lambda: self._membership()[0]),
+                "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership, way_to),
+                "flota.v1.VolumeRounds": RoundCalls(self._copies, self._shadows, lambda: self._membership()[0], way_to),
             }
         )
         await server.start()

@@ -140,6 +140,11 @@ def cluster_options(function: F) -> F:
             help="Bytes a second for each move or copy of a volume; 0 = no limit (0).",
         ),
         click.option(
+            "--node-tunnels",
+            metavar="required|optional|off",
+            help="WireGuard between nodes that are not in one private network (required).",
+        ),
+        click.option(
             "--volume-on-loss",
             metavar="wait|empty",
             help="Default of mounts: a task cut off from its volume waits, or starts without its data (wait).",
@@ -169,7 +174,7 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
     from flota.specs.syntax.lost_after import parse_lost_after
     from flota.specs.syntax.units import duration_message, parse_duration, parse_size
     from flota.specs.words import words
-    from flota.v1.types_pb2 import OnLoss, PlacementStrategy, RebalancePolicy
+    from flota.v1.types_pb2 import NodeTunnels, OnLoss, PlacementStrategy, RebalancePolicy
 
     for name in ("snapshot_interval", "max_snapshots"):
         if flags[name] is not None and flags[name] < (1 if name == "snapshot_interval" else 0):
@@ -194,6 +199,8 @@ def set_cluster_spec(spec: ClusterSpec, flags: Mapping[str, Any]) -> None:
             spec.lost_after.CopyFrom(lost_after)
     if flags.get("volume_move_bwlimit") is not None:
         spec.volume_move_rate = read_flag("volume_move_bwlimit", parse_size, flags["volume_move_bwlimit"])
+    if flags.get("node_tunnels") is not None:
+        spec.node_tunnels = read_flag("node_tunnels", choice(words(NodeTunnels)), flags["node_tunnels"])
     if flags.get("volume_on_loss") is not None:
         spec.volume_on_loss = read_flag("volume_on_loss", choice(words(OnLoss)), flags["volume_on_loss"])
     if flags.get("rebalance") is not None:

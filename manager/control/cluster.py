@@ -75,6 +75,8 @@ class ClusterCalls(ControlBase):
                     tx.check_level("--lost-after", 4)
                 if request.spec.volume_on_loss:
                     tx.check_level("--volume-on-loss", 4)
+                if request.spec.node_tunnels:
+                    tx.check_level("--node-tunnels", 4)
                 if request.spec.volume_move_rate:
                     tx.check_level("--volume-move-bwlimit", 4)
                 if request.spec.raft.election_tick or request.spec.raft.heartbeat_tick:
@@ -88,6 +90,7 @@ class ClusterCalls(ControlBase):
                 changed.spec.CopyFrom(default_spec(request.spec))
                 # Clients that do not know it leave it out.
                 changed.spec.volume_on_loss = request.spec.volume_on_loss or stored.spec.volume_on_loss
+                changed.spec.node_tunnels = request.spec.node_tunnels or stored.spec.node_tunnels
                 _rotate_root(changed, request.spec.ca, stored.spec.ca, now)
             if request.HasField("subnets"):
                 change_subnets(tx, changed, request.subnets)

@@ -7,7 +7,7 @@ everywhere. front_doors.py says what their front doors need besides. Each of the
 
     ("task", id)  ("secret", id)  ("config", id)  ("network", id)  ("service", network, id)  ("peer", network, task)
 
-(The key of a node as a peer has its id in the task's place.)
+(The key of a node as a peer has its id in the task's place.) wan_nodes.py says which nodes need ("wan_node", id).
 
 An event is turned into `touch(nodes, keys)` for just the nodes whose need it concerns. The state behind a key is read
 when it is sent (`change`), not when it is touched: a slow worker costs a set of keys, and gets the newest state of
@@ -32,8 +32,9 @@ from flota.manager.dispatcher.peers import (
     publishes,
     services_of,
 )
+from flota.manager.dispatcher.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
-from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService
+from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
@@ -94,6 +95,7 @@ class Assignments:
         self._publishing: set[str] = set()
         self._able: set[str] = set()
         self._doors = FrontDoors(self._hold, self._release)
+        self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
 
     def begin(self) -> Iterator[None]:
         """Take over what there is, step by step. What happens between two steps is to be noted afterwards."""
@@ -132,6 +134,7 @@ class Assignments:
             needs.setdefault(("network", self._ingress))
         needs |= dict.fromkeys(self._doors.needs(node_id))
         networks = [key for key in needs if key[0] == "network"]
+        yield from self._wan.complete(node_id)
         for key in needs:
             yield from self._update(node_id, key)
         for _, network_id in networks:
@@ -161,6 +164,8 @@ class Assignments:
             task = self._tables.tasks.get(id)
             if task is not None and task.node_id == node_id and _is_assigned(task):
                 yield AssignmentChange(action=_UPDATE, task=as_sent(task))
+        elif kind == "wan_node":
+            yield from self._wan.update(node_id, id)
         elif node_id not in self._holders.get(key if len(key) == 2 else ("network", id), ()):
             return
         elif kind == "peer" or kind == "service":
@@ -315,7 +320,8 @@ class Assignments:
 
     def _set_node(self, node: Node, removed: bool) -> None:
         """Other nodes are told only if its address changed, and when it falls silent or returns."""
-        endpoint = None if removed else endpoint_of(node)
+        self._wan.set_node(node, removed)
+        endpoint = None if removed else endpoint_of(node, self._wan.vtep_of(node))
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
         silent = not removed and node.status.state == NodeState.NODE_STATE_DOWN
@@ -387,6 +393,10 @@ class Assignments:
 
     def _set_cluster(self, cluster: Cluster) -> bool:
         """Whether routes are to be resolved again."""
+        if self._wan.set_policy(cluster.spec.node_tunnels):
+            for node in self._tables.nodes:
+                if node.id in self._endpoints:
+                    self._set_node(node, removed=False)
         if self._doors.set_constraints(cluster.spec.front_door_constraints):
             for node in self._tables.nodes:
                 self._set_door(node)
@@ -467,6 +477,8 @@ def _removal(key: Key) -> AssignmentChange:
             return AssignmentChange(action=_REMOVE, secret=Secret(id=id))
         case ("config", id):
             return AssignmentChange(action=_REMOVE, config=Config(id=id))
+        case ("wan_node", id):
+            return AssignmentChange(action=_REMOVE, wan_node=WanNode(id=id))
         case ("network", id):
             return AssignmentChange(action=_REMOVE, network=Network(id=id))
         case ("peer", network_id, id):

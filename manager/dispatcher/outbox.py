@@ -32,7 +32,7 @@ _GAPS = {
     Urgency.SPREAD: (0.05, 0.0004),
 }
 # What a task rests on goes before it.
-_ORDER = {"network": 0, "secret": 1, "config": 2, "service": 3, "peer": 4, "task": 5}
+_ORDER = {"wan_node": 0, "network": 0, "secret": 1, "config": 2, "service": 3, "peer": 4, "task": 5}
 # What many nodes hear of.
 _SHARED = (_ORDER["service"], _ORDER["peer"])
 

@@ -39,11 +39,6 @@ def as_sent(task: Task) -> Task:
     return sent
 
 
-def underlay_address(node: Node) -> str:
-    """Where the node's VXLAN endpoint is reached."""
-    return node.description.data_path_address or node.status.address
-
-
 class Endpoint(NamedTuple):
     """Where a node's end of every network is: the address of VXLAN, and the keys of WireGuard."""
 
@@ -51,9 +46,9 @@ class Endpoint(NamedTuple):
     keys: tuple[TunnelKey, ...] = ()
 
 
-def endpoint_of(node: Node) -> Endpoint:
+def endpoint_of(node: Node, vtep: str) -> Endpoint:
     """The node's."""
-    return Endpoint(underlay_address(node), tuple(node.description.tunnel_keys))
+    return Endpoint(vtep, tuple(node.description.tunnel_keys))
 
 
 def peers_of(

@@ -15,7 +15,8 @@ from flota.manager.store.tables import Reader
 from flota.v1.address_ranges import MOST_RANGES, parsed
 from flota.v1.network_devices import MOST_DEVICES
 from flota.v1.node_addresses import MOST_KEYS, is_tunnel_key, node_address
-from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.node_reach import MOST_UNREACHED, is_private
+from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
 from flota.v1.plain_text import plain
 from flota.v1.types_pb2 import NodeState, Volume
 
@@ -25,6 +26,7 @@ _MOST_DOOR_FAULTS = 5
 MOST_ENTRIES = 10_000
 MOST_SUBNETS = 100
 LARGEST_DESCRIPTION = 256 << 10
+_SMALLEST_MTU = 1000
 _WIREGUARD = ("", "kernel", "wireguard-go")
 _FLOATS = (FieldDescriptor.TYPE_DOUBLE, FieldDescriptor.TYPE_FLOAT)
 # Seconds, as protobuf has them: the years 1 to 9999.
@@ -67,6 +69,8 @@ def described(told: NodeDescription) -> NodeDescription:
     keys = [key for key in result.tunnel_keys if is_tunnel_key(key)][-MOST_KEYS:]
     del result.tunnel_keys[:]
     result.tunnel_keys.extend(keys)
+    if result.HasField("reach"):
+        _limit_reach(result.reach)
     del result.subnets[MOST_SUBNETS:]
     result.address_ranges[:] = map(str, parsed(result.address_ranges[:MOST_RANGES]))
     if len(result.network_devices) > MOST_DEVICES:
@@ -77,6 +81,15 @@ def described(told: NodeDescription) -> NodeDescription:
     if result.ByteSize() > LARGEST_DESCRIPTION:
         _shorten(result)
     return result
+
+
+def _limit_reach(reach: NodeReach) -> None:
+    reach.local_address = node_address(reach.local_address)
+    if not is_tunnel_key(reach.key):
+        reach.ClearField("key")
+    # The smallest of all nodes is every network's.
+    reach.mtu = max(reach.mtu, _SMALLEST_MTU)
+    del reach.unreached[MOST_UNREACHED:]
 
 
 class Owners:
@@ -93,12 +106,17 @@ class Owners:
         address = description.data_path_address
         if address and address != seen and self._owner_of_address(address, node_id) != node_id:
             description.data_path_address = ""
-            refused.append("data_path_address")
+            # Behind a router that is no false claim: many homes have the same subnet.
+            if not (description.reach.leads_to_managers and is_private(address)):
+                refused.append("data_path_address")
         keys = [key for key in description.tunnel_keys if self._may_have(node_id, seen, key.public_key)]
         if len(keys) < len(description.tunnel_keys):
             del description.tunnel_keys[:]
             description.tunnel_keys.extend(keys)
             refused.append("tunnel_keys")
+        if description.reach.HasField("key") and not self._may_have(node_id, seen, description.reach.key.public_key):
+            description.reach.ClearField("key")
+            refused.append("reach.key")
         return tuple(refused)
 
     def _owner_of_address(self, address: str, claimant: str) -> str:

@@ -157,7 +157,7 @@ def _node_addresses(node: Node) -> list[str]:
 
 
 def _tunnel_keys(node: Node) -> list[bytes]:
-    return [key.public_key for key in node.description.tunnel_keys]
+    return [key.public_key for key in (*node.description.tunnel_keys, node.description.reach.key) if key.public_key]
 
 
 KINDS: dict[str, Kind] = {

@@ -19,6 +19,7 @@ from typing import Any
 from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.diagnostics import probes
 from flota.overlay.diagnostics.trial import Overlay, on_trial_networks, try_path
+from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.kernel.node_ranges import read_ranges
 from flota.overlay.liveness.readiness import Place
 from flota.overlay.model import Model
@@ -39,6 +40,7 @@ from flota.v1.checks_pb2 import (
     NetworkReport,
 )
 from flota.v1.checks_pb2_grpc import NetworkChecksServicer
+from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.objects_pb2 import Task
 
 # How many services' names are looked up, and how many paths are probed at a time.
@@ -58,6 +60,7 @@ class View:
     port: int
     model: Model
     tasks: tuple[Task, ...]
+    way_to: WayTo = as_advertised
 
 
 class NetworkChecks(NetworkChecksServicer):
@@ -107,6 +110,7 @@ class Checkup:
         loop = asyncio.get_running_loop()
         with ThreadPoolExecutor(_THREADS, thread_name_prefix="checkup") as pool:
             on_thread = functools.partial(loop.run_in_executor, pool)
+            nodes = [CheckedNode(id=one.id, address=self._view.way_to(one.id, one.address)) for one in nodes]
             ways = [on_thread(look, node, (self._view.port, *PORTS)) for node in nodes]
             inside = [on_thread(self._check_task, task, paths) for task, paths in self._checked_tasks()]
             trials = [on_thread(try_path, trial, self._view.run_directory) for trial in request.trials]
@@ -227,7 +231,7 @@ def tunnels_of(dump: str, now: float) -> list[CheckedTunnel]:
     ports: dict[str, set[int]] = {}
     for line in dump.splitlines():
         words = line.split("\t")
-        if len(words) != 9 or words[3] == "(none)":
+        if len(words) != 9 or words[3] == "(none)" or words[0].startswith(WAN_PREFIX):
             continue
         host, _, port = words[3].rpartition(":")
         address = host.strip("[]")

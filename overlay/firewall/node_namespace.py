@@ -91,7 +91,8 @@ class NodeNamespace:
         return True
 
     def _load(self) -> None:
-        libnftables.load(firewall.node_rules(self._underlay.port) + firewall.known_peers(*self._known))
+        listening = "" if self._underlay.is_translated else self._underlay.address
+        libnftables.load(firewall.node_rules(self._underlay.port, listening) + firewall.known_peers(*self._known))
         self._listing = _listed()
 
 

@@ -9,14 +9,20 @@ import re
 from collections.abc import Iterable
 
 from flota.overlay.addresses import UPLINK_RANGE, UPLINK_RANGE_IPV6, version_of
+from flota.overlay.wireguard.keys import PORTS
+from flota.v1.node_reach import PROBE_RANGE, TUNNEL_RANGES
 
 # How names of networks' uplinks begin (addresses.uplink_name).
 UPLINK_PREFIX = "fl-"
+# The device of tunnels between nodes: named like an uplink, so that other firewalls have the same exceptions for it.
+WAN_PREFIX = "fl-wg_"
+# TCP ports at which nodes give each other images and volumes.
+_TRANSFER_PORTS = "7946-7961"
 GATE = "flota-gate"
 _MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
 
-def node_rules(port: int = 4789) -> str:
+def node_rules(port: int = 4789, listening: str = "") -> str:
     """For the node's namespace. `fl-*` are uplinks (addresses.uplink_name). `local` and `local6` have ports that are
     reached by one address of the node only.
 
@@ -26,7 +32,19 @@ def node_rules(port: int = 4789) -> str:
 
     Networks never reach each other through the node, but a task may use a published port. What comes from 127.0.0.1,
     or from another network's uplink, gets the uplink's address: replies to any other address could not return.
+
+    The tunnels between nodes carry networks, images and volumes, and open no other port of the node. `listening` is
+    the address at which the node serves the last two, if not at all of its addresses. What is meant for the tunnels
+    never leaves by another way.
     """
+    wan = f'"{WAN_PREFIX}*"'
+    family = "ip6" if ":" in listening else "ip"
+    to_servers = (
+        f"iifname {wan} tcp dport {_TRANSFER_PORTS} fib daddr type local dnat {family} to {listening}"
+        if listening
+        else ""
+    )
+    tunnelled = f"udp dport {{ {port}, {PORTS[0]}, {PORTS[1]} }}"
     return f"""
 table inet flota {{
     map published {{ type inet_proto . inet_service : ipv4_addr; }}
@@ -37,22 +55,40 @@ table inet flota {{
     set peers {{ type ipv4_addr; }}
     set peers6 {{ type ipv6_addr; }}
     chain input {{ type filter hook input priority filter; policy accept; }}
+    chain from_wan {{ }}
+    chain leaks {{ type filter hook output priority filter; policy accept; }}
     chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
     chain output {{ type nat hook output priority -100; policy accept; }}
     chain forward {{ type filter hook forward priority filter; policy accept; }}
     chain postrouting {{ type nat hook postrouting priority srcnat; policy accept; }}
 }}
 flush chain inet flota input
+flush chain inet flota from_wan
+flush chain inet flota leaks
 flush chain inet flota prerouting
 flush chain inet flota output
 flush chain inet flota forward
 flush chain inet flota postrouting
 table inet flota {{
+    chain from_wan {{
+        {tunnelled} accept
+        tcp dport {_TRANSFER_PORTS} accept
+        meta l4proto {{ icmp, ipv6-icmp }} accept
+        ct state established,related accept
+        drop
+    }}
+    chain leaks {{
+        ip daddr {TUNNEL_RANGES[4]} {tunnelled} oifname != {wan} drop
+        ip6 daddr {TUNNEL_RANGES[6]} {tunnelled} oifname != {wan} drop
+    }}
     chain input {{
+        iifname {wan} goto from_wan
         meta nfproto ipv4 udp dport {port} @th,96,24 @identifiers ip saddr != @peers drop
         meta nfproto ipv6 udp dport {port} @th,96,24 @identifiers ip6 saddr != @peers6 drop
     }}
     chain prerouting {{
+        {to_servers}
+        iifname {wan} accept
         meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport . ip daddr map @local
         meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport . ip6 daddr map @local6
         meta nfproto ipv4 fib daddr type local dnat ip to meta l4proto . th dport map @published
@@ -65,12 +101,17 @@ table inet flota {{
         meta nfproto ipv6 fib daddr type local dnat ip6 to meta l4proto . th dport map @published6
     }}
     chain forward {{
+        iifname {wan} oifname {wan} accept
+        iifname {wan} drop
+        oifname {wan} drop
         oifname "fl-*" ct status dnat accept
         iifname "fl-*" oifname "fl-*" drop
         oifname "fl-*" ct state established,related accept
         oifname "fl-*" drop
     }}
     chain postrouting {{
+        oifname {wan} ip saddr != {{ {TUNNEL_RANGES[4]}, {PROBE_RANGE} }} masquerade
+        oifname {wan} ip6 saddr != {TUNNEL_RANGES[6]} masquerade
         ip saddr {{ 127.0.0.0/8, {UPLINK_RANGE} }} oifname "fl-*" masquerade
         ip saddr {UPLINK_RANGE} masquerade
         ip6 saddr {{ ::1, {UPLINK_RANGE_IPV6} }} oifname "fl-*" masquerade

@@ -12,7 +12,7 @@ A peer without addresses is a node that takes part in an ingress network without
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -67,6 +67,8 @@ class Viewpoint:
     versions: tuple[int, ...] = (4,)
     # For `tunnel_end`; None: the network is not encrypted.
     keys_with_session: frozenset[bytes] | None = None
+    # Node → where its frames are sent instead of to its endpoint.
+    ways: Mapping[str, str] = field(default_factory=dict)
 
 
 class _Claim(NamedTuple):
@@ -140,7 +142,8 @@ class ForwardingTable:
             return
         end = mac = ""
         if peer.node_id != here.node_id and vtep not in ("", here.vtep):
-            end = vtep if here.keys_with_session is None else tunnel_end(peer, here.keys_with_session)
+            sessions = here.keys_with_session
+            end = here.ways.get(peer.node_id, vtep) if sessions is None else tunnel_end(peer, sessions)
         if end:
             yield self._endpoints, node_mac(vtep), end
         if not here.ingress:

@@ -57,7 +57,8 @@ from flota.overlay.vxlan.entries import Entries
 from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.refitting import set_mtu
 from flota.overlay.vxlan.renumbering import prune_bridge, route_retired
-from flota.overlay.vxlan.underlay import SMALLEST_MTU_IPV6, Underlay, gateways, network_mtu, versions
+from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, versions
+from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6
 from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
 
@@ -230,7 +231,7 @@ class Segment:
         self._fitted = fit
 
     def _fit(self, network: Network) -> tuple[str, str, int]:
-        return node_mac(self._underlay.address), self._underlay.source, network_mtu(network, self._underlay)
+        return node_mac(self._underlay.vtep), self._underlay.source, network_mtu(network, self._underlay)
 
     def _source(self) -> tuple[str, str]:
         source = self._underlay.source
@@ -308,7 +309,7 @@ class Segment:
         self._set_up()
         bridge = [
             ("IFLA_IFNAME", "br0"),
-            ("IFLA_ADDRESS", node_mac(self._underlay.address)),
+            ("IFLA_ADDRESS", node_mac(self._underlay.vtep)),
             ("IFLA_MTU", network_mtu(network, self._underlay)),
             kind("bridge", [("IFLA_BR_MCAST_SNOOPING", 0), ("IFLA_BR_FORWARD_DELAY", 0)]),
         ]

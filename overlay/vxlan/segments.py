@@ -330,7 +330,7 @@ class Segments:
     def _refit(self, network: Network) -> None:
         tunnels = None
         if network.id in self._encrypted:
-            self._tunnels.move(self._underlay.address, self._underlay.mtu)
+            self._tunnels.move(self._underlay.vtep, self._underlay.path_mtu)
             tunnels = self._tunnels.namespace
         tasks = (task_id for task_id, networks in self._attached.items() if network.id in networks)
         self._segments[network.id].refit(network, tasks, tunnels)
@@ -365,7 +365,7 @@ class Segments:
         number = self._free_uplink(network)
         through = None
         if is_encrypted(network.spec):
-            self._tunnels.move(self._underlay.address, self._underlay.mtu)
+            self._tunnels.move(self._underlay.vtep, self._underlay.path_mtu)
             self._tunnels.require()
             self._encrypted.add(network.id)
             self._tunnels.remember(self._encrypted)

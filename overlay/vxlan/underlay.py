@@ -1,17 +1,15 @@
 """The network below VXLAN, and what follows for a network on this node: its MTU, IP versions and gateways. Pure."""
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 from flota.overlay.addresses import Interface, interface, mtu_over, version_of
-from flota.overlay.wireguard.keys import PREFIX, tunnel_mtu
+from flota.overlay.wireguard.keys import PREFIX, SMALLEST_MTU_IPV6, tunnel_mtu
 from flota.v1.network_options import MTU_OPTION, is_encrypted, is_in_lan, is_local
 from flota.v1.objects_pb2 import Network
 
 _SMALLEST_MTU = 576
 _LOCAL_MTU = 1500
-# RFC 8200, section 5: a smaller link has no IPv6, says the kernel too.
-SMALLEST_MTU_IPV6 = 1280
 
 
 @dataclass
@@ -29,6 +27,21 @@ class Underlay:
     has_ipv6: bool = True
     # No interface has `address`: a 1:1 NAT translates it.
     is_translated: bool = False
+    # With tunnels between nodes (wan/): node → its address there (replaced, never changed); their MTU, 0 without any;
+    # and this node's address there, if other nodes know it by that.
+    ways: Mapping[str, str] = field(default_factory=dict)
+    wan_mtu: int = 0
+    alias: str = ""
+
+    @property
+    def vtep(self) -> str:
+        """The address that other nodes derive this node's MAC and marks from."""
+        return self.alias or self.address
+
+    @property
+    def path_mtu(self) -> int:
+        """The largest packet that reaches every other node."""
+        return min(self.mtu, self.wan_mtu or self.mtu)
 
     @property
     def source(self) -> str:
@@ -46,9 +59,9 @@ def network_mtu(network: Network, underlay: Underlay) -> int:
     if is_in_lan(network.spec):
         return int(network.spec.driver.options.get(MTU_OPTION, _LOCAL_MTU))
     local = is_local(network.spec)
-    largest = min(underlay.mtu, _LOCAL_MTU) if local else mtu_over(underlay.mtu, underlay.address)
+    largest = min(underlay.mtu, _LOCAL_MTU) if local else mtu_over(underlay.path_mtu, underlay.address)
     if is_encrypted(network.spec):
-        largest = mtu_over(tunnel_mtu(underlay.mtu, version_of(underlay.address)), PREFIX)
+        largest = mtu_over(tunnel_mtu(underlay.path_mtu, version_of(underlay.address)), PREFIX)
     asked = network.spec.driver.options.get(MTU_OPTION, "")
     if asked.isdigit() and _SMALLEST_MTU <= int(asked) < largest:
         return int(asked)

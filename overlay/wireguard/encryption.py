@@ -17,6 +17,7 @@ from flota.overlay.wireguard.key_rotation import Rotation
 from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys, newest
 from flota.overlay.wireguard.mesh import Tunnels
 from flota.v1.network_options import is_encrypted
+from flota.v1.node_reach import is_private
 from flota.v1.types_pb2 import TunnelKey
 
 log = logging.getLogger(__name__)
@@ -42,7 +43,7 @@ class Encryption:
 
     async def start(self, run_directory: Path, underlay: Underlay, kernel: KernelThread) -> Tunnels:
         """Find or make the node's keys, and replace them when it is time. `stop` ends that."""
-        self._kernel = kernel
+        self._kernel, self._underlay = kernel, underlay
         self._tunnels = await kernel.call(Tunnels, run_directory, underlay.home, underlay.address, underlay.mtu)
         self.implementation = await kernel.call(self._tunnels.implementation)
         life, settle = self._key_times
@@ -92,19 +93,32 @@ class Encryption:
         if not encrypted and not self._is_used:
             return
         self._is_used = bool(encrypted)
-        peers = {
-            peer.vtep: tuple(peer.tunnel_keys)
+        nodes = {
+            peer.vtep: peer
             for network_id in encrypted
             for peer in self._model.peers(network_id)
             if peer.vtep and peer.tunnel_keys
         }
-        await self._kernel.call(self._tunnels.program, peers)
+        peers = {vtep: tuple(peer.tunnel_keys) for vtep, peer in nodes.items()}
+        ways = self._underlay.ways
+        hosts = {vtep: ways[peer.node_id] for vtep, peer in nodes.items() if self._needs_way(peer.node_id)}
+        # Its own entry is left out by the address that this node has now.
+        await self._kernel.call(self._tunnels.move, self._underlay.vtep, self._underlay.path_mtu)
+        await self._kernel.call(self._tunnels.program, peers, hosts)
         replaced = [newest(keys) for keys in peers.values() if len(keys) > 1]
         if replaced:
             self._keys_with_session = frozenset(await self._kernel.call(self._tunnels.keys_with_session))
         self._awaits_sessions = any(
             key is not None and key.public_key not in self._keys_with_session for key in replaced
         )
+
+    def _needs_way(self, node_id: str) -> bool:
+        """Whether the tunnel to a node runs within the one between nodes: not if neither is behind a NAT."""
+        if node_id not in self._underlay.ways:
+            return False
+        node = self._model.wan_nodes[node_id]
+        is_public = not self._underlay.is_translated and not is_private(self._underlay.address)
+        return not (is_public and node.local_address == node.vtep and not is_private(node.vtep))
 
     def keys_with_session(self, network_id: str) -> frozenset[bytes] | None:
         """Other nodes' keys that packets of a network can be sent with at once; None if it is not encrypted."""

@@ -33,6 +33,8 @@ SESSION_LIFE = 180.0
 # Of the addresses within tunnels (a unique local prefix that only this node's tunnel namespace knows).
 PREFIX = "fd7a:f107::"
 PREFIX_LENGTH = 32
+# RFC 8200, section 5: a smaller link has no IPv6, says the kernel too.
+SMALLEST_MTU_IPV6 = 1280
 # Bytes that WireGuard adds to a packet: IPv4 or IPv6, UDP, its header and tag.
 _OVERHEAD = {4: 60, 6: 80}
 # What it fills packets up to a multiple of, and the MTU that wireguard-go believes its device to have.
@@ -163,11 +165,15 @@ def is_known(
     return met(old) <= met(new)
 
 
-def configuration(own: OwnKey, peers: Iterable[tuple[str, TunnelKey]]) -> str:
-    """What wg(8) is to make of a device: its key, and each key of other nodes (VXLAN endpoint, key)."""
+def configuration(own: OwnKey, peers: Iterable[tuple[str, TunnelKey]], hosts: Mapping[str, str] | None = None) -> str:
+    """What wg(8) is to make of a device: its key, and each key of other nodes (VXLAN endpoint, key).
+
+    `hosts` has the address of each node that is not reached at its VXLAN endpoint.
+    """
     lines = ["[Interface]", f"PrivateKey = {_base64(own.private)}", f"ListenPort = {own.port}"]
     for vtep, key in sorted(peers, key=lambda one: (one[0], one[1].generation)):
-        host = f"[{vtep}]" if ":" in vtep else vtep
+        address = (hosts or {}).get(vtep, vtep)
+        host = f"[{address}]" if ":" in address else address
         lines += [
             "[Peer]",
             f"PublicKey = {_base64(key.public_key)}",

@@ -17,11 +17,8 @@ import hashlib
 import logging
 import os
 import shutil
-import socket
-import subprocess
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from flota.overlay.addresses import version_of
@@ -41,6 +38,7 @@ from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.wireguard.keys import (
     PREFIX,
     PREFIX_LENGTH,
+    SMALLEST_MTU_IPV6,
     OwnKey,
     OwnKeys,
     changes,
@@ -49,15 +47,10 @@ from flota.overlay.wireguard.keys import (
     tunnel_address,
     tunnel_mtu,
 )
-from flota.overlay.wireguard.wireguard_go import enlarge_buffers, steer
+from flota.overlay.wireguard.programs import KERNEL, PROGRAM, Programs, run, write_secret
 from flota.v1.types_pb2 import TunnelKey
 
 log = logging.getLogger(__name__)
-
-KERNEL, PROGRAM = "kernel", "wireguard-go"
-_SOCKETS = Path("/var/run/wireguard")
-# Seconds for a command that takes some milliseconds.
-_LIMIT = 20
 
 
 class Tunnels:
@@ -66,7 +59,7 @@ class Tunnels:
     def __init__(self, run_directory: Path, home: int, address: str, mtu: int) -> None:
         self._directory = run_directory / "tunnels"
         self._home = home
-        self._address, self._mtu = address, tunnel_mtu(mtu, version_of(address))
+        self._address, self._mtu = address, _device_mtu(address, mtu)
         # Whether the devices have that address and MTU: those of an earlier worker may not.
         self._is_fitted = False
         digest = hashlib.sha256(os.fsencode(run_directory.resolve())).hexdigest()[:10]
@@ -74,13 +67,13 @@ class Tunnels:
         self._names = tuple(f"fw{number}{digest}" for number in (0, 1))
         self._peers: dict[str, tuple[TunnelKey, ...]] = {}
         self._configured: dict[str, str] = {}
-        # Those that this worker has started.
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._hosts: Mapping[str, str] = {}
+        self._programs = Programs(self._directory)
         self.keys = self._load()
 
     def move(self, address: str, mtu: int) -> None:
         """Follow the node's endpoint and the MTU between nodes. Raises KernelRefused."""
-        wanted = address, tunnel_mtu(mtu, version_of(address))
+        wanted = address, _device_mtu(address, mtu)
         if self._is_fitted and wanted == (self._address, self._mtu):
             return
         self._address, self._mtu = wanted
@@ -172,10 +165,11 @@ class Tunnels:
         if gone:
             self._route()
             self._configure()
-        self._enlarge_buffers()
+        self._programs.enlarge_buffers()
 
-    def program(self, peers: Mapping[str, Sequence[TunnelKey]]) -> None:
-        """Have tunnels to exactly these nodes (VXLAN endpoint → keys)."""
+    def program(self, peers: Mapping[str, Sequence[TunnelKey]], hosts: Mapping[str, str]) -> None:
+        """Have tunnels to exactly these nodes (VXLAN endpoint → keys); `hosts`: where some are reached instead."""
+        self._hosts = hosts
         self._peers = {vtep: tuple(keys) for vtep, keys in peers.items() if vtep != self._address}
         self.repair()
         if self.is_up:
@@ -198,7 +192,7 @@ class Tunnels:
     def _handshakes(self, own: OwnKey) -> dict[bytes, float]:
         """By the public keys of others: when the last one was, in seconds since the epoch; 0 for never."""
         with namespaces.entered(self.namespace, self._home):
-            shown = _run(["wg", "show", self._name(own), "latest-handshakes"])
+            shown = run(["wg", "show", self._name(own), "latest-handshakes"])
         pairs = (line.split() for line in shown.splitlines())
         return {base64.b64decode(key): float(when) for key, when in pairs}
 
@@ -238,7 +232,7 @@ class Tunnels:
                 if found == KERNEL:
                     node.send([new_link(f"WireGuard device {name}", [*named, there, kind("wireguard", [])], up=False)])
                 else:
-                    self._start(name)
+                    self._programs.start(name)
                     what = f"WireGuard device {name}"
                     node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[*named])])
                     node.send([netlink.message(netlink.RTM_NEWLINK, 0, what, attributes=[named[0], there])])
@@ -247,42 +241,17 @@ class Tunnels:
         with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
             index = routes.link(name) or 0
             routes.send([address_on(index, f"{address}/128", name), link_up(index, name)])
-            if found == PROGRAM:
-                try:
-                    steer(name)
-                except OSError as error:
-                    log.warning("WireGuard device %s: no receive packet steering: %s", name, error)
+            self._programs.steer(name)
         self._configured.pop(name, None)
-
-    def _start(self, name: str) -> None:
-        """Run wireguard-go, which outlives the worker. Raises KernelRefused."""
-        with open(self._directory / f"{name}.log", "wb") as said:
-            process = subprocess.Popen(
-                [PROGRAM, "--foreground", name], stdin=subprocess.DEVNULL, stdout=said, stderr=said,
-                start_new_session=True, env={**os.environ, "LOG_LEVEL": "error"},
-            )  # fmt: skip
-        self._processes[name] = process
-        end = time.monotonic() + _LIMIT
-        while not _listens(_SOCKETS / f"{name}.sock"):
-            if process.poll() is not None or time.monotonic() > end:
-                words = (self._directory / f"{name}.log").read_text(errors="replace").strip().splitlines()
-                raise KernelRefused(f"{PROGRAM} {name}", 0, words[-1] if words else "it does not answer")
-            time.sleep(0.005)
 
     def _remove_device(self, name: str) -> None:
         self._configured.pop(name, None)
-        # The end of its socket is the end of wireguard-go.
-        with suppress(OSError):
-            (_SOCKETS / f"{name}.sock").unlink()
         with RouteSocket() as node:
             node.send([link_removal(name)])
         if self.is_up:
             with namespaces.entered(self.namespace, self._home), RouteSocket() as routes:
                 routes.send([link_removal(name)])
-        process = self._processes.pop(name, None)
-        if process is not None:
-            process.terminate()
-            process.wait()
+        self._programs.end(name)
 
     def _route(self) -> None:
         """Packets leave with the key that is in use: by its device, under its address."""
@@ -295,29 +264,21 @@ class Tunnels:
     def _configure(self) -> None:
         peers = [(vtep, key) for vtep, keys in self._peers.items() for key in keys]
         for own in self.keys.keys:
-            name, text = self._name(own), configuration(own, peers)
+            name, text = self._name(own), configuration(own, peers, self._hosts)
             if self._configured.get(name) == text:
                 continue
             # What is said of a peer again (as syncconf does) takes its addresses away for a moment, and costs a packet.
             said, gone = changes(self._configured.get(name, ""), text)
             file = self._directory / f"{name}.conf"
-            _write_secret(file, said)
+            write_secret(file, said)
             try:
                 with namespaces.entered(self.namespace, self._home):
-                    _run(["wg", "syncconf" if said == text else "addconf", name, str(file)])
+                    run(["wg", "syncconf" if said == text else "addconf", name, str(file)])
                     if gone:
-                        _run(["wg", "set", name, *(word for key in gone for word in ("peer", key, "remove"))])
+                        run(["wg", "set", name, *(word for key in gone for word in ("peer", key, "remove"))])
             finally:
                 file.unlink(missing_ok=True)
             self._configured[name] = text
-
-    def _enlarge_buffers(self) -> None:
-        """Give each wireguard-go larger buffers. It opens its sockets when it notices that its device is up: soon."""
-        for process in self._processes.values():
-            try:
-                enlarge_buffers(process.pid)
-            except OSError as error:
-                log.warning("%s keeps its default buffers and may drop packets under load: %s", PROGRAM, error)
 
     def _load(self) -> OwnKeys:
         try:
@@ -332,34 +293,9 @@ class Tunnels:
 
     def _save(self) -> None:
         self._directory.mkdir(parents=True, exist_ok=True)
-        _write_secret(self._directory / "keys", self.keys.write())
+        write_secret(self._directory / "keys", self.keys.write())
 
 
-def _run(command: list[str]) -> str:
-    try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_LIMIT, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
-        raise KernelRefused(command[0], 0, str(error)) from None
-    if done.returncode:
-        raise KernelRefused(" ".join(command[:3]), 0, done.stderr.strip() or f"exit status {done.returncode}")
-    return done.stdout
-
-
-def _listens(file: Path) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
-        try:
-            trial.connect(os.fspath(file))
-        except OSError:
-            return False
-    return True
-
-
-def _write_secret(file: Path, text: str) -> None:
-    scratch = file.with_name(f"{file.name}.new")
-    scratch.unlink(missing_ok=True)
-    descriptor = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with open(descriptor, "w") as stream:
-        stream.write(text)
-    scratch.replace(file)
+def _device_mtu(address: str, underlay: int) -> int:
+    """The devices need IPv6, also over a VPN with an MTU of 1280: networks' own MTU keeps packets small enough."""
+    return max(tunnel_mtu(underlay, version_of(address)), SMALLEST_MTU_IPV6)

@@ -10,7 +10,7 @@ from flota.base.stored import release
 from flota.rpc.auth import x509_facts
 from flota.rpc.auth.identity import Identity
 from flota.v1.images_pb2 import HeldImages
-from flota.v1.objects_pb2 import EngineDescription, NodeDescription, NodeUsage, TlsInfo
+from flota.v1.objects_pb2 import EngineDescription, NodeDescription, NodeReach, NodeUsage, TlsInfo
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import GenericResource, NodePressure, Platform, Resources, TunnelKey, Volume
 from flota.worker.agent.node_pressure import Gauge
@@ -91,6 +91,7 @@ def describe(
     network_devices: Iterable[str] = (),
     door_faults: Mapping[str, str] | None = None,
     address_ranges: Iterable[str] = (),
+    reach: NodeReach | None = None,
 ) -> NodeDescription:
     """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
 
@@ -120,6 +121,7 @@ def describe(
         subnets=subnets,
         silent_ports=silent_ports,
         door_faults=door_faults,
+        reach=reach,
         network_devices=network_devices,
         prefetches_images=True,
         address_ranges=address_ranges,

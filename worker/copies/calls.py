@@ -9,6 +9,7 @@ from typing import Any
 from flota.base.background import to_the_end
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
+from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
 from flota.worker.copies.shadows import NoState, Shadow, Shadows
@@ -32,7 +33,10 @@ def why_not_sent(epoch: int, serial: int, asked: RoundRequest.Volume) -> str:
 class RoundCalls:
     """Calls raise FlotaError."""
 
-    def __init__(self, copies: Copies, shadows: Shadows, identity: Callable[[], Identity]) -> None:
+    def __init__(
+        self, copies: Copies, shadows: Shadows, identity: Callable[[], Identity], way_to: WayTo = as_advertised
+    ) -> None:
+        self._way_to = way_to
         self._copies = copies
         self._shadows = shadows
         self._identity = identity
@@ -47,6 +51,8 @@ class RoundCalls:
             for volume in request.volumes:
                 self._copies.source(volume.name, volume.epoch)
                 await self._copies.discard_fallback(volume.name)
+            for peer in (peer for target in request.targets for peer in target.peers):
+                peer.host = self._way_to(peer.node_id, peer.host)
             rate = request.bytes_per_second
             async with AsyncExitStack() as stack:
                 shadow = await stack.enter_async_context(self._shadows.kept([one.name for one in request.volumes]))

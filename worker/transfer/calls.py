@@ -7,6 +7,7 @@ from typing import Any
 
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument
+from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_transfers_pb2 import (
     AdoptCopyRequest,
     AdoptCopyResponse,
@@ -32,7 +33,14 @@ from flota.worker.volumes import Volumes
 class TransferCalls:
     """`membership` gives this node's identity and the address at which others reach it. Calls raise FlotaError."""
 
-    def __init__(self, copies: Copies, images: ImageStore, membership: Callable[[], tuple[Identity, str]]) -> None:
+    def __init__(
+        self,
+        copies: Copies,
+        images: ImageStore,
+        membership: Callable[[], tuple[Identity, str]],
+        way_to: WayTo = as_advertised,
+    ) -> None:
+        self._way_to = way_to
         self._copies = copies
         self._volumes: Volumes = copies.volumes
         self._images = images
@@ -79,6 +87,7 @@ class TransferCalls:
             async with AsyncExitStack() as stack:
                 source = self._copies.source(first.name, first.epoch)
                 await self._copies.mark_as_sent(first.name, first.epoch)
+                first.peer.host = self._way_to(first.peer.node_id, first.peer.host)
                 sending = sessions.sending(self._membership()[0], source, first.peer, first.bytes_per_second)
                 sender = await stack.enter_async_context(sending)
                 request: SendVolumeRequest | None = first

@@ -25,6 +25,7 @@ _OF_LEVEL_4 = {
     "volume_move_bwlimit": "--volume-move-bwlimit", "default_addr_pool": "--default-addr-pool",
     "default_addr_pool_mask_length": "--default-addr-pool-mask-length", "ingress_subnet": "--ingress-subnet",
     "renumber": "--renumber",
+    "node_tunnels": "--node-tunnels",
 }  # fmt: skip
 
 

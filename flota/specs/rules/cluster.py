@@ -12,7 +12,7 @@ from flota.specs.rules.routes import HOST, MOST_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
 from flota.specs.words import check_word
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
-from flota.v1.types_pb2 import OnLoss, Placement, PlacementStrategy, RebalancePolicy
+from flota.v1.types_pb2 import NodeTunnels, OnLoss, Placement, PlacementStrategy, RebalancePolicy
 
 # SwarmKit's minimum; renewal happens between half and four fifths of it.
 MIN_CERTIFICATE_SECONDS = 3600
@@ -40,6 +40,8 @@ def check_policies(spec: ClusterSpec) -> None:
 def check_cluster_spec(spec: ClusterSpec) -> None:
     """Raises SpecError."""
     check_policies(spec)
+    if spec.node_tunnels:
+        check_word("node_tunnels", "node tunnels", spec.node_tunnels, NodeTunnels)
     if spec.volume_on_loss:
         check_word("volume_on_loss", "volume on-loss", spec.volume_on_loss, OnLoss)
         if spec.volume_on_loss == OnLoss.ON_LOSS_COPY:

@@ -990,6 +990,7 @@ class ClusterSpec(_message.Message):
     LOST_AFTER_FIELD_NUMBER: _builtins.int
     VOLUME_ON_LOSS_FIELD_NUMBER: _builtins.int
     VOLUME_MOVE_RATE_FIELD_NUMBER: _builtins.int
+    NODE_TUNNELS_FIELD_NUMBER: _builtins.int
     strategy: _types_pb2.PlacementStrategy.ValueType
     """Of services that say nothing."""
     rebalance: _types_pb2.RebalancePolicy.ValueType
@@ -998,6 +999,8 @@ class ClusterSpec(_message.Message):
     """Of mounts that say nothing. Unspecified, in swarms of earlier releases = empty if the home is lost, else wait."""
     volume_move_rate: _builtins.int
     """Bytes a second of each copy of volumes, and of each move that says nothing else; 0 = no limit."""
+    node_tunnels: _types_pb2.NodeTunnels.ValueType
+    """Between nodes that are not in one private network."""
     @_builtins.property
     def annotations(self) -> _types_pb2.Annotations: ...
     @_builtins.property
@@ -1077,10 +1080,11 @@ class ClusterSpec(_message.Message):
         lost_after: Global___LostAfter | None = ...,
         volume_on_loss: _types_pb2.OnLoss.ValueType = ...,
         volume_move_rate: _builtins.int = ...,
+        node_tunnels: _types_pb2.NodeTunnels.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acme", b"acme", "allowed_registries", b"allowed_registries", "annotations", b"annotations", "ca", b"ca", "dashboard", b"dashboard", "default_log_driver", b"default_log_driver", "dispatcher", b"dispatcher", "encryption", b"encryption", "floating_addresses", b"floating_addresses", "front_door_constraints", b"front_door_constraints", "insecure_registries", b"insecure_registries", "internal_domains", b"internal_domains", "lost_after", b"lost_after", "node_tunnels", b"node_tunnels", "orchestration", b"orchestration", "raft", b"raft", "rebalance", b"rebalance", "registry_mirrors", b"registry_mirrors", "required_signatures", b"required_signatures", "strategy", b"strategy", "trusted_proxies", b"trusted_proxies", "volume_move_rate", b"volume_move_rate", "volume_on_loss", b"volume_on_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -274,6 +274,34 @@ BALANCE_SAME_NODE: Balance.ValueType  # 2
 """To those of the node where the connection begins or comes in; to all when it has none."""
 Global___Balance: _TypeAlias = Balance  # noqa: Y015
 
+class _NodeTunnels:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _NodeTunnelsEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeTunnels.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    NODE_TUNNELS_UNSPECIFIED: _NodeTunnels.ValueType  # 0
+    """In swarms of earlier releases: optional."""
+    NODE_TUNNELS_REQUIRED: _NodeTunnels.ValueType  # 1
+    """Nothing passes between them in the clear."""
+    NODE_TUNNELS_OPTIONAL: _NodeTunnels.ValueType  # 2
+    """A pair whose tunnel does not come up uses plain VXLAN."""
+    NODE_TUNNELS_OFF: _NodeTunnels.ValueType  # 3
+    """Plain VXLAN: every node must be reachable at its advertised address."""
+
+class NodeTunnels(_NodeTunnels, metaclass=_NodeTunnelsEnumTypeWrapper):
+    """NodeTunnels says whether nodes that are not in one private network reach each other through WireGuard."""
+
+NODE_TUNNELS_UNSPECIFIED: NodeTunnels.ValueType  # 0
+"""In swarms of earlier releases: optional."""
+NODE_TUNNELS_REQUIRED: NodeTunnels.ValueType  # 1
+"""Nothing passes between them in the clear."""
+NODE_TUNNELS_OPTIONAL: NodeTunnels.ValueType  # 2
+"""A pair whose tunnel does not come up uses plain VXLAN."""
+NODE_TUNNELS_OFF: NodeTunnels.ValueType  # 3
+"""Plain VXLAN: every node must be reachable at its advertised address."""
+Global___NodeTunnels: _TypeAlias = NodeTunnels  # noqa: Y015
+
 class _NodePressure:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015

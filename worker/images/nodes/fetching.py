@@ -26,6 +26,7 @@ from flota.v1.images_pb2 import (
     ReadLayerRequest,
 )
 from flota.v1.images_pb2_grpc import NodeImagesStub
+from flota.v1.node_reach import WayTo, as_advertised
 from flota.worker.images.archives import digest_of
 from flota.worker.images.errors import BadImage
 from flota.worker.images.nodes.offers import proven_manifest
@@ -56,7 +57,8 @@ class NodesUnavailable(Unavailable):
 class OtherNodes:
     """The other nodes of this node's cluster."""
 
-    def __init__(self, identity: Identity, find: Find, claim: Claim) -> None:
+    def __init__(self, identity: Identity, find: Find, claim: Claim, way_to: WayTo = as_advertised) -> None:
+        self._way_to = way_to
         self._identity = identity
         self._find = find
         self._claim = claim
@@ -79,7 +81,7 @@ class OtherNodes:
 
     def peers(self) -> "Peers":
         """Connections to other nodes, which the caller must close."""
-        return Peers(self._identity)
+        return Peers(self._identity, self._way_to)
 
     @asynccontextmanager
     async def source(self, reference: str, image_id: str, *, or_pulled: bool = False) -> "AsyncIterator[Source]":
@@ -91,15 +93,19 @@ class OtherNodes:
 class Peers:
     """One connection to each node that is asked."""
 
-    def __init__(self, identity: Identity) -> None:
+    def __init__(self, identity: Identity, way_to: WayTo) -> None:
+        self._way_to = way_to
         self._identity = identity
         self._channels: dict[str, grpc.aio.Channel] = {}
 
     def stub(self, holder: Holder) -> "NodeImagesAsyncStub":
         """The node's service."""
-        if holder.address not in self._channels:
-            self._channels[holder.address] = peer_channel(self._identity, holder.address, holder.node_id)
-        return NodeImagesStub(self._channels[holder.address])
+        advertised, _, port = holder.address.rpartition(":")
+        host = self._way_to(holder.node_id, advertised.strip("[]"))
+        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        if address not in self._channels:
+            self._channels[address] = peer_channel(self._identity, address, holder.node_id)
+        return NodeImagesStub(self._channels[address])
 
     async def aclose(self) -> None:
         """Close the connections."""

@@ -1,0 +1,115 @@
+"""Throughput between tasks of a swarm in several places, beside plain WireGuard: `python -m bench.sites [--json]`.
+
+Needs root; makes and removes a lab with a public node, one behind a 1:1 NAT, and two homes. Rows are medians of
+interleaved rounds of one TCP stream from the first home: over wireguard-go to the public node as wg-quick sets it up
+("wireguard"), from task to task on the same path ("home_public"), the same on an encrypted network ("encrypted"), to
+the node behind the NAT ("home_nat"), and to the other home through the relay ("home_home"). All share the processors.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+
+from bench.overlay import PLAIN_MTU, PLAIN_PORT, Way, enter, ratio, serving
+from flota.lab import Lab, machine
+from flota.lab.lab import LabNode
+from tests.cluster.overlay.machines import run
+from tests.cluster.swarm import Swarm
+
+ROUNDS = 5
+SECONDS = 2
+_SINK = """
+import socket
+server = socket.create_server(("", 9000)); print("ready", flush=True)
+c, _ = server.accept(); b = bytearray(1 << 20)
+while c.recv_into(b): pass
+c.sendall(b"x")
+"""
+_STREAM = f"""
+import socket, sys, time
+d = bytes(1 << 18); sent = 0
+c = socket.create_connection((sys.argv[1], 9000), 30); begin = time.perf_counter()
+while time.perf_counter() < begin + {SECONDS}: c.sendall(d); sent += len(d)
+c.shutdown(1); c.recv(1); print(sent * 8 / (time.perf_counter() - begin) / 1e6)
+"""
+
+
+def plain_wireguard(home: LabNode, public: LabNode, stack: ExitStack) -> Way:
+    """Without flota. The processes end with the lab."""
+    private = [run("wg", "genkey").strip() for _ in range(2)]
+    keys = [home.exec(["wg", "pubkey"], input=key).stdout.strip() for key in private]
+    for number, node in enumerate((home, public)):
+        command = machine.entering(node.pid, ["wireguard-go", "--foreground", "wg0"])
+        daemon = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        stack.callback(daemon.wait)
+        while not (node.run_directory / "wireguard/wg0.sock").exists():
+            assert daemon.poll() is None
+            time.sleep(0.01)
+        (node.run_directory / "wg0.key").write_text(private[number])
+        endpoint = f"endpoint {public.address}:{PLAIN_PORT}" if node is home else ""
+        script = (
+            f"wg set wg0 listen-port {PLAIN_PORT} private-key /run/wg0.key peer {keys[1 - number]} {endpoint}"
+            f" allowed-ips 192.0.2.{2 - number}/32; ip address add 192.0.2.{1 + number}/24 dev wg0;"
+            f" ip link set mtu {PLAIN_MTU} up dev wg0"
+        )
+        node.exec(["sh", "-ec", script])
+    return Way("wireguard", f"/proc/{home.pid}/ns/net", f"/proc/{public.pid}/ns/net", "192.0.2.2")
+
+
+def overlay_ways(lab: Lab) -> list[Way]:
+    """Starts a task on each node."""
+    flota = lab.nodes["m1"].flota
+    networks = [flota("network", "create", *options).strip() for options in (["plain"], ["-o", "encrypted", "secret"])]
+    on_both = ("--network", "plain", "--network", "secret")
+    flota("service", "create", "-q", "--name", "idle", "--mode", "global", *on_both, "busybox", "sleep", "3600")
+    with Swarm(lab) as swarm:
+        names = {node.id: name for name, node in swarm.nodes().items()}
+        tasks = {names[task.node_id]: task for task in swarm.tasks("idle")}
+
+    def way(name: str, to: str, network_id: str) -> Way:
+        client, server = (f"{lab.nodes[node].run_directory}/flota/netns/{tasks[node].id}" for node in ("w2", to))
+        [address] = [one.addresses[0] for one in tasks[to].networks if one.network_id == network_id]
+        return Way(name, client, server, address.partition("/")[0])
+
+    plain, secret = networks
+    return [
+        way("home_public", "m1", plain),
+        way("home_nat", "w1", plain),
+        way("home_home", "w3", plain),
+        way("encrypted", "m1", secret),
+    ]
+
+
+def measure(ways: list[Way]) -> dict[str, float]:
+    """Mbit/s of each way, and its ratio to the first."""
+    found: dict[str, list[float]] = {way.name: [] for way in ways}
+    for number in range(ROUNDS):
+        for way in ways[:: -1 if number % 2 else 1]:
+            with serving(way.server, sys.executable, "-S", "-c", _SINK, ready="ready"):
+                found[way.name].append(float(run(*enter(way.client), sys.executable, "-S", "-c", _STREAM, way.address)))
+    rows = {f"{name}_mbit_s": statistics.median(rounds) for name, rounds in found.items()}
+    return rows | {f"{way.name}_to_wireguard": ratio(found, way.name, ways[0].name) for way in ways[1:]}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    arguments = parser.parse_args()
+    sites = ["nat=w1", "home=w2", "home=w3"]
+    with ExitStack() as stack, Lab.up(f"b{os.getpid()}", 1, 3, sites=sites, heartbeat=5, forked=True) as lab:
+        rows = measure([plain_wireguard(lab.nodes["w2"], lab.nodes["m1"], stack), *overlay_ways(lab)])
+    if arguments.json:
+        print(json.dumps(rows))
+        return
+    for name, value in rows.items():
+        print(f"{name:26} {value:10.2f}")
+    print(f"{os.cpu_count()} processors, load {', '.join(f'{value:.1f}' for value in os.getloadavg())}")
+
+
+if __name__ == "__main__":
+    main()

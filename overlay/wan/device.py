@@ -1,0 +1,155 @@
+"""The WireGuard device of the tunnels between nodes, in the node's own namespace. It outlives the worker.
+
+Its key is in RUN/wan, and so is new after each boot. firewall/rules.py says what may pass the device. Blocking: call it
+on the overlay's kernel thread.
+"""
+
+import base64
+import hashlib
+import math
+import os
+import socket
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from flota.overlay.firewall.rules import WAN_PREFIX
+from flota.overlay.kernel import namespaces
+from flota.overlay.kernel.links import address_on, kind, link_mtu, link_removal, link_up, new_link, prefix_route
+from flota.overlay.kernel.netlink import RouteSocket
+from flota.overlay.kernel.own_addresses import source_toward
+from flota.overlay.wan.links import Seen, Setting
+from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6, OwnKeys
+from flota.overlay.wireguard.programs import KERNEL, Programs, run, write_secret
+from flota.v1.node_reach import PROBE_RANGE, TUNNEL_PORT, TUNNEL_RANGES, probe_address_of, tunnel_address_of
+from flota.v1.types_pb2 import TunnelKey
+
+# Seconds; keeps a router's mapping open while no worker sends probes.
+_KEEPALIVE = 25
+_DISCARD_PORT = 9
+_PEERS_AT_ONCE = 200
+
+
+class WanDevice:
+    """`implementation` is the machine's WireGuard. Methods raise OverlayError, OSError."""
+
+    def __init__(self, run_directory: Path, implementation: str) -> None:
+        self._directory = run_directory / "wan"
+        self._implementation = implementation
+        # Names of devices are one per machine: wireguard-go's sockets are called after them.
+        self.name = WAN_PREFIX + hashlib.sha256(os.fsencode(run_directory.resolve())).hexdigest()[:9]
+        self._programs = Programs(self._directory)
+        # The device's index, with the node, IP version and MTU that it was set up for.
+        self._made: tuple[int, str, int, int] | None = None
+        try:
+            self._keys = OwnKeys.read((self._directory / "key").read_text())
+        except (FileNotFoundError, ValueError):
+            self.renew_key()
+
+    def renew_key(self) -> None:
+        """For a node that has left its cluster: a key belongs to one node."""
+        self._keys = OwnKeys.first(time.time())
+        self._directory.mkdir(parents=True, exist_ok=True)
+        write_secret(self._directory / "key", self._keys.write())
+        self._made = None
+
+    @property
+    def key(self) -> TunnelKey:
+        """For other nodes."""
+        return TunnelKey(public_key=self._keys.newest.public, generation=1, port=TUNNEL_PORT)
+
+    def require(self, node_id: str, version: int, mtu: int) -> None:
+        """Have the device, with the node's addresses; restores what other programs took away."""
+        with RouteSocket() as node:
+            if (index := node.link(self.name)) is None:
+                self._programs.end(self.name)
+                if self._implementation == KERNEL:
+                    named = [("IFLA_IFNAME", self.name), kind("wireguard", [])]
+                    node.send([new_link(f"WireGuard device {self.name}", named, up=False)])
+                else:
+                    self._programs.start(self.name)
+                index = node.link(self.name) or 0
+            if self._made != (index, node_id, version, mtu):
+                self._set_up(version)
+                node.send([link_mtu(index, max(mtu, SMALLEST_MTU_IPV6) if version == 6 else mtu)])
+                self._made = index, node_id, version, mtu
+            node.send([link_up(index, self.name)])
+            # The first address is the one that masquerading uses.
+            for prefix, own in (
+                (TUNNEL_RANGES[version], tunnel_address_of(node_id, version)),
+                (PROBE_RANGE, probe_address_of(node_id)),
+            ):
+                if not _is_own(own):
+                    node.send([address_on(index, f"{own}/{128 if ':' in own else 32}", self.name)])
+                node.send([prefix_route(index, prefix, own)])
+        self._programs.enlarge_buffers()
+
+    def _set_up(self, version: int) -> None:
+        # A relay sends packets out of the device that they came in by.
+        namespaces.set_sysctl(f"ipv4.conf.{self.name}.accept_redirects", "0")
+        namespaces.set_sysctl(f"ipv4.conf.{self.name}.send_redirects", "0")
+        namespaces.set_sysctl(f"ipv6.conf.{self.name}.disable_ipv6", "0" if version == 6 else "1")
+        file = self._directory / "private"
+        write_secret(file, _text(self._keys.newest.private))
+        try:
+            run(["wg", "set", self.name, "private-key", str(file), "listen-port", str(TUNNEL_PORT)])
+        finally:
+            file.unlink()
+        self._programs.steer(self.name)
+
+    def peers(self) -> dict[bytes, Seen]:
+        """By their keys; none without a device."""
+        with RouteSocket() as node:
+            if node.link(self.name) is None:
+                return {}
+        return peers_in(run(["wg", "show", self.name, "dump"]), time.time())
+
+    def change(self, settings: Sequence[Setting], gone: Iterable[bytes]) -> None:
+        """Set and remove peers."""
+        self._set([["peer", _text(key), "remove"] for key in (*gone, *(one.key for one in settings if one.anew))])
+        self._set([_words(one) for one in settings])
+
+    def _set(self, peers: list[list[str]]) -> None:
+        for start in range(0, len(peers), _PEERS_AT_ONCE):
+            run(["wg", "set", self.name, *(word for peer in peers[start : start + _PEERS_AT_ONCE] for word in peer)])
+
+    def probe(self, node_ids: Iterable[str]) -> None:
+        """Send each node a datagram through its own tunnel. Its firewall drops it, after WireGuard has counted it."""
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as way:
+            for node_id in node_ids:
+                # The kernel refuses while a peer has no endpoint.
+                with suppress(OSError):
+                    way.sendto(b"", (probe_address_of(node_id), _DISCARD_PORT))
+
+    def remove(self) -> None:
+        """No error if there is none."""
+        self._made = None
+        with RouteSocket() as node:
+            node.send([link_removal(self.name)])
+        self._programs.end(self.name)
+
+
+def peers_in(dump: str, now: float) -> dict[bytes, Seen]:
+    """Reads what `wg show DEVICE dump` prints. `now`: seconds since the epoch."""
+    found = {}
+    for line in dump.splitlines()[1:]:
+        key, _, _, allowed, handshake, received, *_ = line.split("\t")
+        age = now - int(handshake) if int(handshake) else math.inf
+        found[base64.b64decode(key)] = Seen(frozenset(allowed.split(",")), age, int(received))
+    return found
+
+
+def _words(setting: Setting) -> list[str]:
+    endpoint = ["endpoint", setting.endpoint] if setting.endpoint else []
+    allowed = ",".join(sorted(setting.allowed))
+    return ["peer", _text(setting.key), *endpoint, "persistent-keepalive", str(_KEEPALIVE), "allowed-ips", allowed]
+
+
+def _is_own(address: str) -> bool:
+    """Asked first: an address that is put again wakes all who watch the node's addresses."""
+    return source_toward(address) == address
+
+
+def _text(key: bytes) -> str:
+    return base64.b64encode(key).decode()

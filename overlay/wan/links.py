@@ -1,0 +1,188 @@
+"""Which nodes this one has tunnels to, where it looks for each, and which it reaches through the relay. Pure.
+
+Every pair of nodes tries a tunnel of its own, first at the private address: only a handshake tells a neighbour from a
+machine elsewhere that has the same subnet. WireGuard follows a peer to wherever its packets come from, so an endpoint
+is set only while the peer is silent. Until a peer is heard, its traffic goes through the relay.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from flota.overlay.addresses import version_of
+from flota.overlay.wireguard.keys import SESSION_LIFE, tunnel_mtu
+from flota.v1.dispatcher_pb2 import WanNode
+from flota.v1.node_reach import MOST_UNREACHED, TUNNEL_RANGES, is_private, probe_address_of, tunnel_address_of
+
+# Seconds between probes, and without a packet until a peer is silent. WireGuard answers a probe within ten seconds
+# (KEEPALIVE_TIMEOUT of its paper, section 6.5) also while the peer's worker does not run.
+PROBE_EVERY, SILENCE = 2.0, 16.0
+# Seconds for a new peer to answer at its private address; later for each of its addresses: two handshakes.
+_FIRST_TRY, _TRY = 1.0, 11.0
+_INTERNET_MTU = 1500
+
+
+@dataclass(frozen=True)
+class Seen:
+    """A peer as WireGuard has it. `handshake_age` is seconds, infinite before the first; `received` bytes."""
+
+    allowed: frozenset[str] = frozenset()
+    handshake_age: float = math.inf
+    received: int = 0
+
+
+@dataclass(frozen=True)
+class Setting:
+    """What to tell WireGuard of a peer. An empty `endpoint` stays as it is; `anew` begins a handshake at once."""
+
+    key: bytes
+    allowed: frozenset[str]
+    endpoint: str = ""
+    anew: bool = False
+
+
+@dataclass
+class _Link:
+    # All times are monotonic seconds.
+    began: float
+    received: int = 0
+    heard: float = -math.inf
+    endpoints: tuple[str, ...] = ()
+    tries: int = 0
+    tried: float = -math.inf
+
+
+def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
+    """The nodes whose traffic with this one takes a tunnel."""
+    if own is None:
+        return {}
+    return {
+        one.id: one
+        for one in nodes.values()
+        if one.id != own.id and not (own.inside and one.inside) and version_of(one.vtep) == version_of(own.vtep)
+    }
+
+
+def wan_mtu(nodes: Mapping[str, WanNode]) -> int:
+    """The largest packet that passes every tunnel of the swarm, over either IP version; 0 if there is none."""
+    if len(nodes) < 2:
+        return 0
+    return tunnel_mtu(min(_INTERNET_MTU, *(one.mtu or _INTERNET_MTU for one in nodes.values())), 6)
+
+
+def endpoints_of(own: WanNode, peer: WanNode) -> tuple[str, ...]:
+    """Where a peer may be, as host:port, in the order in which to try."""
+    may_be_near = all(one.local_address and is_private(one.local_address) for one in (own, peer))
+    near = peer.local_address if may_be_near and peer.local_address != own.local_address else ""
+    hosts = dict.fromkeys(filter(None, (near, peer.open_address)))
+    return tuple(f"[{host}]:{peer.key.port}" if ":" in host else f"{host}:{peer.key.port}" for host in hosts)
+
+
+@dataclass
+class Links:
+    """This node's tunnels. `follow` the managers' nodes, then `observe` and `settings` in turns."""
+
+    own: WanNode | None = None
+    # All that there is a tunnel to: the far ones, and the relay.
+    peers: dict[str, WanNode] = field(default_factory=dict)
+    _far: dict[str, WanNode] = field(default_factory=dict)
+    _relay: WanNode | None = None
+    _links: dict[bytes, _Link] = field(default_factory=dict)
+
+    def follow(self, node_id: str, nodes: Mapping[str, WanNode]) -> None:
+        """Take over what the managers say."""
+        own = self.own = nodes.get(node_id)
+        self._far = far_nodes(own, nodes)
+        self._relay = next((one for one in nodes.values() if one.relay), None)
+        self.peers = dict(self._far)
+        if self._far and self._relay is not None:
+            self.peers |= nodes if self._relay.id == node_id else {self._relay.id: self._relay}
+            self.peers.pop(node_id, None)
+
+    def observe(self, seen: Mapping[bytes, Seen], now: float) -> None:
+        """Take over what WireGuard says of its peers, by their keys."""
+        self._links = {key: link for key, link in self._links.items() if key in seen}
+        for key, one in seen.items():
+            link = self._links.setdefault(key, _Link(now))
+            # Attempts at a handshake count as received, too.
+            if one.received > link.received and one.handshake_age < SESSION_LIFE:
+                link.heard = now
+            link.received = one.received
+
+    def settings(self, seen: Mapping[bytes, Seen], now: float) -> tuple[list[Setting], list[bytes]]:
+        """What has to change in WireGuard: settings of peers, and the keys of those to remove."""
+        changes = []
+        for peer in self.peers.values():
+            key = peer.key.public_key
+            there = seen.get(key)
+            link = self._links.setdefault(key, _Link(now))
+            endpoint = self._next_endpoint(peer, link, now)
+            allowed = self._allowed(peer, now)
+            if there is None or endpoint or there.allowed != allowed:
+                is_second = bool(endpoint) and link.tries == 2 and there is not None and there.handshake_age == math.inf
+                changes.append(Setting(key, allowed, endpoint, anew=is_second))
+        return changes, sorted(seen.keys() - {peer.key.public_key for peer in self.peers.values()})
+
+    def ways(self, now: float) -> dict[str, str]:
+        """Node → its address within tunnels, for all nodes that are reached there."""
+        if self.own is None:
+            return {}
+        version = version_of(self.own.vtep)
+        return {one.id: tunnel_address_of(one.id, version) for one in self._far.values() if self._is_used(one, now)}
+
+    def unreached(self, now: float) -> list[str]:
+        """Nodes that are silent although they have an open address."""
+        silent = (
+            peer.id
+            for peer in self.peers.values()
+            if peer.open_address
+            and (link := self._links.get(peer.key.public_key)) is not None
+            and now - max(link.began, link.heard) > SILENCE
+        )
+        # The relay first: managers have to hear of that one.
+        return sorted(silent, key=lambda one: (not self.peers[one].relay, one))[:MOST_UNREACHED]
+
+    def is_settling(self, now: float) -> bool:
+        """Whether a new peer is about to answer."""
+        return any(link.heard < link.began > now - 4 * _FIRST_TRY for link in self._links.values())
+
+    def _is_heard(self, peer: WanNode, now: float) -> bool:
+        link = self._links.get(peer.key.public_key)
+        return link is not None and now - link.heard <= SILENCE
+
+    def _is_used(self, peer: WanNode, now: float) -> bool:
+        """Where tunnels are optional, one that does not work leaves the pair with plain VXLAN."""
+        assert self.own is not None
+        if peer.required or self._is_heard(peer, now):
+            return True
+        needs_relay = not (self.own.open_address or peer.open_address)
+        return needs_relay and self._relay is not None and self._is_heard(self._relay, now)
+
+    def _allowed(self, peer: WanNode, now: float) -> frozenset[str]:
+        assert self.own is not None
+        version = version_of(self.own.vtep)
+        allowed = {f"{probe_address_of(peer.id)}/32"}
+        if peer.relay:
+            # WireGuard chooses the longest prefix: the relay gets what no other peer has.
+            allowed.add(TUNNEL_RANGES[version])
+        elif self._relay is None or self._relay.id == self.own.id or self._is_heard(peer, now):
+            allowed.add(f"{tunnel_address_of(peer.id, version)}/{32 if version == 4 else 128}")
+        return frozenset(allowed)
+
+    def _next_endpoint(self, peer: WanNode, link: _Link, now: float) -> str:
+        """The endpoint to set now; empty if it stays."""
+        assert self.own is not None
+        endpoints = endpoints_of(self.own, peer)
+        # Both ends of a tunnel that was heard of may have moved: then neither can follow the other.
+        is_news = bool(link.endpoints) and endpoints != link.endpoints and bool(peer.open_address)
+        if endpoints != link.endpoints:
+            link.endpoints, link.tries, link.tried = endpoints, 0, -math.inf
+        if not endpoints or (self._is_heard(peer, now) and not (is_news and len(endpoints) == 1)):
+            return ""
+        # What was learned of a node behind a router is all there is to know.
+        if not peer.open_address and link.tries:
+            return ""
+        if now - link.tried < (_FIRST_TRY if link.tries == 1 and len(endpoints) > 1 else _TRY):
+            return ""
+        link.tries, link.tried = link.tries + 1, now
+        return endpoints[(link.tries - 1) % len(endpoints)]

@@ -1,0 +1,141 @@
+"""The tunnels between nodes as Network uses them, on the event loop: links.py decides, device.py configures WireGuard.
+
+A swarm in one private network has none: no device, no process, no timer.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from flota.overlay.addresses import version_of
+from flota.overlay.errors import OverlayError
+from flota.overlay.kernel.own_addresses import source_toward
+from flota.overlay.kernel.threads import KernelThread
+from flota.overlay.model import Model
+from flota.overlay.vxlan.underlay import Underlay
+from flota.overlay.wan.device import WanDevice
+from flota.overlay.wan.links import PROBE_EVERY, Links, wan_mtu
+from flota.v1.node_addresses import node_address
+from flota.v1.node_reach import tunnel_address_of
+from flota.v1.objects_pb2 import NodeReach
+
+log = logging.getLogger(__name__)
+
+# Seconds between looks while a new peer is about to answer.
+_SOON = 0.25
+# Stand for any address that only a default route leads to.
+_ELSEWHERE = {4: "198.51.100.1", 6: "2001:db8:ffff::1"}
+
+
+class Wan:
+    """Owned by one Network, which runs it. `ways_changed` is called when networks have to follow `underlay`."""
+
+    def __init__(
+        self, model: Model, underlay: Underlay, kernel: KernelThread, ways_changed: Callable[[], None]
+    ) -> None:
+        self._model = model
+        self._underlay = underlay
+        self._kernel = kernel
+        self._ways_changed = ways_changed
+        # Called when `reach` has changed and must be sent.
+        self.reach_changed: Callable[[], None] = lambda: None
+        self._links = Links()
+        self._device: WanDevice | None = None
+        self._unreached: list[str] = []
+        self._wake = asyncio.Event()
+        self._lock = asyncio.Lock()
+        # Whether there may be a device: that of an earlier worker is not known yet.
+        self._is_up = True
+        self._last_error = ""
+
+    async def start(self, run_directory: Path, implementation: str) -> None:
+        """Find or make the node's key, and see which tunnels of an earlier worker are alive."""
+        if implementation:
+            self._device = await self._kernel.call(WanDevice, run_directory, implementation)
+            with suppress(OverlayError):
+                self._links.observe(await self._kernel.call(self._device.peers), time.monotonic())
+
+    def reach(self, managers: Iterable[str]) -> NodeReach:
+        """What managers need to know; `managers` are their addresses, as host:port."""
+        address = self._underlay.address
+        local = source_toward(address) if self._underlay.is_translated else address
+        hosts = [node_address(one.rpartition(":")[0].strip("[]")) for one in managers]
+        return NodeReach(
+            key=self._device.key if self._device is not None else None,
+            local_address=local,
+            translated=local != address,
+            leads_to_managers=any(source_toward(host or _ELSEWHERE[version_of(address)]) == local for host in hosts),
+            mtu=self._underlay.mtu,
+            unreached=self._unreached,
+        )
+
+    def way_to(self, node_id: str, address: str) -> str:
+        """Where this node reaches another one that has advertised `address`."""
+        return self._underlay.ways.get(node_id, address)
+
+    def follow(self, node_id: str) -> None:
+        """The model has other nodes. What follows for networks holds at once, so no task begins with less."""
+        self._links.follow(node_id, self._model.wan_nodes)
+        self._update_underlay()
+        self._wake.set()
+
+    async def leave(self) -> None:
+        """The node is in no cluster any longer. Raises OverlayError, OSError."""
+        await self._step()
+        if self._device is not None:
+            await self._kernel.call(self._device.renew_key)
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        while True:
+            self._wake.clear()
+            try:
+                await self._step()
+                self._last_error = ""
+            except (OverlayError, OSError) as error:
+                if str(error) != self._last_error:
+                    log.warning("tunnels between nodes: %s", error)
+                self._last_error = str(error)
+            pause = _SOON if self._links.is_settling(time.monotonic()) else PROBE_EVERY
+            with suppress(TimeoutError):
+                async with asyncio.timeout(pause if self._links.peers else None):
+                    await self._wake.wait()
+
+    async def _step(self) -> None:
+        # Until a manager has sent assignments, the tunnels from before a restart stay.
+        if self._device is None or not self._model.complete:
+            return
+        async with self._lock:
+            if self._links.own is not None and self._links.peers:
+                self._is_up = True
+                await self._tend(self._device, self._links.own.id, version_of(self._links.own.vtep))
+            elif self._is_up:
+                await self._kernel.call(self._device.remove)
+                self._links.observe({}, time.monotonic())
+                self._is_up = False
+        self._update_underlay()
+        if (unreached := self._links.unreached(time.monotonic())) != self._unreached:
+            self._unreached = unreached
+            self.reach_changed()
+
+    async def _tend(self, device: WanDevice, node_id: str, version: int) -> None:
+        await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu)
+        seen = await self._kernel.call(device.peers)
+        now = time.monotonic()
+        self._links.observe(seen, now)
+        settings, gone = self._links.settings(seen, now)
+        if settings or gone:
+            await self._kernel.call(device.change, settings, gone)
+        await self._kernel.call(device.probe, list(self._links.peers))
+
+    def _update_underlay(self) -> None:
+        underlay, own = self._underlay, self._links.own
+        ways = self._links.ways(time.monotonic())
+        alias = own.vtep if own is not None and own.vtep == tunnel_address_of(own.id, version_of(own.vtep)) else ""
+        now = ways, alias, wan_mtu(self._model.wan_nodes)
+        if now != (underlay.ways, underlay.alias, underlay.wan_mtu):
+            underlay.ways, underlay.alias, underlay.wan_mtu = now
+            self._ways_changed()

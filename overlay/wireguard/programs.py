@@ -1,0 +1,101 @@
+"""Runs wg(8), and wireguard-go where the kernel has no WireGuard. Blocking: call it on the overlay's kernel thread."""
+
+import logging
+import os
+import socket
+import subprocess
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from flota.overlay.errors import KernelRefused
+from flota.overlay.wireguard.wireguard_go import enlarge_buffers, steer
+
+log = logging.getLogger(__name__)
+
+KERNEL, PROGRAM = "kernel", "wireguard-go"
+_SOCKETS = Path("/var/run/wireguard")
+# Seconds for a command that takes some milliseconds.
+_LIMIT = 20
+
+
+class Programs:
+    """The wireguard-go processes that this worker has started, by their devices. Their logs are in `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._has_warned = False
+
+    def start(self, name: str) -> None:
+        """Run one, which outlives the worker. Raises KernelRefused."""
+        with open(self._directory / f"{name}.log", "wb") as said:
+            process = subprocess.Popen(
+                [PROGRAM, "--foreground", name], stdin=subprocess.DEVNULL, stdout=said, stderr=said,
+                start_new_session=True, env={**os.environ, "LOG_LEVEL": "error"},
+            )  # fmt: skip
+        self._processes[name] = process
+        end = time.monotonic() + _LIMIT
+        while not _listens(_SOCKETS / f"{name}.sock"):
+            if process.poll() is not None or time.monotonic() > end:
+                words = (self._directory / f"{name}.log").read_text(errors="replace").strip().splitlines()
+                raise KernelRefused(f"{PROGRAM} {name}", 0, words[-1] if words else "it does not answer")
+            time.sleep(0.005)
+
+    def end(self, name: str) -> None:
+        """End one, also that of an earlier worker: the end of its socket is the end of wireguard-go."""
+        with suppress(OSError):
+            (_SOCKETS / f"{name}.sock").unlink()
+        if (process := self._processes.pop(name, None)) is not None:
+            process.terminate()
+            process.wait()
+
+    def steer(self, name: str) -> None:
+        """Have all processors work on what one has decrypted. Its device is in the calling thread's namespace."""
+        try:
+            if name in self._processes:
+                steer(name)
+        except OSError as error:
+            log.warning("WireGuard device %s: no receive packet steering: %s", name, error)
+
+    def enlarge_buffers(self) -> None:
+        """Give each larger buffers. It opens its sockets when it notices that its device is up: soon."""
+        for process in self._processes.values():
+            try:
+                enlarge_buffers(process.pid)
+            except OSError as error:
+                if not self._has_warned:
+                    log.warning("%s keeps its default buffers and may drop packets under load: %s", PROGRAM, error)
+                self._has_warned = True
+
+
+def run(command: list[str]) -> str:
+    """Its output. Raises KernelRefused."""
+    try:
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_LIMIT, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise KernelRefused(command[0], 0, str(error)) from None
+    if done.returncode:
+        raise KernelRefused(" ".join(command[:3]), 0, done.stderr.strip() or f"exit status {done.returncode}")
+    return done.stdout
+
+
+def _listens(file: Path) -> bool:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
+        try:
+            trial.connect(os.fspath(file))
+        except OSError:
+            return False
+    return True
+
+
+def write_secret(file: Path, text: str) -> None:
+    """Write a file that only its owner can read."""
+    scratch = file.with_name(f"{file.name}.new")
+    scratch.unlink(missing_ok=True)
+    descriptor = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    with open(descriptor, "w") as stream:
+        stream.write(text)
+    scratch.replace(file)

@@ -1,0 +1,112 @@
+"""How other nodes reach a node: in its private network, at a public address, or only through tunnels that it opens.
+
+Follows from what the node reports (NodeReach) and the address at which managers see it. Pure.
+"""
+
+import hashlib
+from collections.abc import Callable
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+
+from flota.v1.node_addresses import node_address
+from flota.v1.objects_pb2 import Node
+
+# Where this node reaches another one, given its id and the address that it has advertised.
+WayTo = Callable[[str, str], str]
+# UDP, of the tunnels between nodes; the two ports below it are those of encrypted networks.
+TUNNEL_PORT = 51822
+# Nodes' addresses within these tunnels. Reserved (RFC 1112, section 4) and unique local: no real network has them.
+TUNNEL_RANGES = {4: "240.0.0.0/6", 6: "fd7a:f109::/96"}
+# A second address of each node, which is never relayed.
+PROBE_RANGE = "244.0.0.0/6"
+MOST_UNREACHED = 20
+# Not routed on the Internet. Python's `is_private` also counts ranges that stand for public ones in documentation.
+_PRIVATE = tuple(
+    map(
+        ip_network,
+        (
+            *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "127.0.0.0/8"),
+            *("192.0.0.0/24", "198.18.0.0/15", "240.0.0.0/4", "fc00::/7", "fe80::/10", "2001:2::/48", "::1/128"),
+        ),
+    )
+)
+
+
+@lru_cache(maxsize=65536)
+def is_private(address: str) -> bool:
+    """Raises ValueError for what is no address."""
+    return any(ip_address(address) in network for network in _PRIVATE)
+
+
+def tunnel_address_of(node_id: str, version: int = 4) -> str:
+    """A node's address within tunnels: every node comes to the same result without asking."""
+    return _in_range(TUNNEL_RANGES[version], node_id)
+
+
+def probe_address_of(node_id: str) -> str:
+    """The address that only a tunnel to the node itself leads to."""
+    return _in_range(PROBE_RANGE, node_id)
+
+
+@lru_cache(maxsize=65536)
+def _in_range(prefix: str, node_id: str) -> str:
+    network = ip_network(prefix)
+    digest = int.from_bytes(hashlib.sha256(node_id.encode()).digest()[:8], "big")
+    return str(network[1 + digest % (network.num_addresses - 2)])
+
+
+def as_advertised(node_id: str, address: str) -> str:
+    """The WayTo of a node without tunnels."""
+    return address
+
+
+def data_path_of(node: Node) -> str:
+    """The address that the node has advertised for overlay traffic, or else the one at which managers see it."""
+    return node.description.data_path_address or node.status.address
+
+
+def is_hidden(node: Node) -> bool:
+    """Whether the node is behind a router that hides it: managers see it at an address that is not its own."""
+    reach, seen = node.description.reach, _parsed(node.status.address)
+    own = _parsed(reach.local_address)
+    if own is None or seen is None or reach.translated or not reach.leads_to_managers:
+        return False
+    if own == seen or own.version != seen.version or not is_private(str(own)) or node.HasField("manager_status"):
+        return False
+    # From its own subnet: another of its addresses, or a load balancer in front of the managers.
+    return not any(_contains(subnet, seen) for subnet in node.description.subnets)
+
+
+def is_translated(node: Node) -> bool:
+    """Whether the node is behind a 1:1 NAT, and does not just wait for the interface with its private address."""
+    address = node_address(node.description.data_path_address)
+    if not node.description.reach.translated or not address:
+        return False
+    return address == node.status.address or not is_private(address)
+
+
+def is_inside(node: Node) -> bool:
+    """Whether the node is in the managers' private network, where plain VXLAN reaches it."""
+    address = node_address(data_path_of(node))
+    return not address or (is_private(address) and not is_hidden(node) and not is_translated(node))
+
+
+def open_address_of(node: Node) -> str:
+    """Where nodes in other places may open a tunnel to the node; empty if they cannot."""
+    if is_hidden(node):
+        return ""
+    if not is_inside(node):
+        return node_address(data_path_of(node))
+    # They reach a manager already.
+    return node_address(node.manager_status.address.rpartition(":")[0].strip("[]"))
+
+
+def _parsed(text: str) -> IPv4Address | IPv6Address | None:
+    return ip_address(address) if (address := node_address(text)) else None
+
+
+def _contains(subnet: str, address: IPv4Address | IPv6Address) -> bool:
+    try:
+        return address in ip_network(subnet)
+    except ValueError:
+        return False

@@ -1,0 +1,129 @@
+"""A swarm in several places: a public node, two behind a cloud's 1:1 NAT, and two homes with the same subnet."""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab, machine, wire
+from flota.v1.node_reach import tunnel_address_of
+from tests.cluster.labs import lab_up
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+
+pytestmark = pytest.mark.xdist_group("sites")
+SERVER = ("busybox:latest", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
+WATCH = """table bridge watch {
+    counter clear {}
+    chain forward {
+        type filter hook forward priority 0;
+        udp dport 4789 counter name clear
+    }
+}"""
+
+
+@pytest.fixture(scope="module")
+def sites() -> Iterator[Swarm]:
+    with lab_up(1, 4, sites=["nat=w1,w2", "home=w3", "home=w4"]) as lab, Swarm(lab) as swarm:
+        wire.inside(machine.find(lab.name)["switch"], ["nft", "-f", "-"], WATCH)
+        flota = lab.nodes["m1"].flota
+        flota("network", "create", "plain")
+        flota("network", "create", "--opt", "encrypted", "secret")
+        networks = ("--network", "plain", "--network", "secret")
+        flota("service", "create", "-q", "--name", "web", "--mode", "global", "-p", "8080:80", *networks, *SERVER)
+        yield swarm
+
+
+def unreached(swarm: Swarm) -> list[str]:
+    """Each task downloads a megabyte or so from each other one, on both networks; what failed."""
+    names = {node.id: name for name, node in swarm.nodes().items()}
+    tasks = [task for task in swarm.tasks("web") if task.status.state == task.desired_state and task.networks]
+    assert len(tasks) == 5
+    failed = []
+    for task in tasks:
+        addresses = [
+            place.addresses[0].partition("/")[0]
+            for other in tasks
+            for place in other.networks
+            if other is not task and place.network_id in networks_of(task)
+        ]
+        assert len(addresses) == 8
+        fetch = "busybox timeout 5 busybox wget -q -O /dev/null http://$a/busybox || echo $a"
+        script = f"for a in {' '.join(addresses)}; do ({fetch}) & done; wait"
+        node = swarm.lab.nodes[names[task.node_id]]
+        done = node.exec(["nsenter", f"--net=/run/flota/netns/{task.id}", "sh", "-c", script])
+        failed += [f"{node.name} → {address}" for address in done.stdout.split()]
+    return failed
+
+
+def networks_of(task) -> set[str]:
+    return {attachment.target for attachment in task.spec.networks}
+
+
+def all_reach_all(swarm: Swarm) -> None:
+    def check() -> bool:
+        print(failed := unreached(swarm))
+        return not failed
+
+    wait_until(check, "every task reaches every other")
+
+
+def endpoints(lab: Lab, node: str) -> set[str]:
+    lines = lab.nodes[node].exec(["wg", "show", "all", "endpoints"]).stdout.splitlines()
+    return {line.split()[2].rpartition(":")[0] for line in lines if line.startswith("fl-wg_")}
+
+
+def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: Swarm) -> None:
+    all_reach_all(sites)
+    lab = sites.lab
+    for node in lab.nodes.values():
+        # Round robin: once to each task.
+        fetch = f"busybox timeout 20 busybox wget -q -O /dev/null http://{node.local_address}:8080/busybox"
+        node.exec(["sh", "-ec", f"for n in 1 2 3 4 5; do {fetch}; done"])
+    switch = machine.find(lab.name)["switch"]
+    assert "packets 0 " in wire.inside(switch, ["nft", "list", "counter", "bridge", "watch", "clear"])
+    assert lab.nodes["w2"].local_address in endpoints(lab, "w1"), "neighbours use their private addresses"
+
+
+def test_a_router_gets_another_address(sites: Swarm) -> None:
+    address = sites.lab.renumber("w3")
+    wait_until(lambda: address in endpoints(sites.lab, "m1"), "m1 follows w3")
+    all_reach_all(sites)
+    wait_until(lambda: sites.nodes()["w3"].status.address == address, "w3 has a session again")
+
+
+def test_the_tunnels_open_no_other_port_of_a_home(sites: Swarm) -> None:
+    home = tunnel_address_of(sites.nodes()["w4"].id)
+    connect = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), float(sys.argv[3]))"
+    m1 = sites.lab.nodes["m1"]
+    m1.exec([sys.executable, "-S", "-c", connect, home, "7946", "30"])
+    for port in ("9324", "8080"):
+        assert "timed out" in m1.exec([sys.executable, "-S", "-c", connect, home, port, "0.5"], check=False).stderr
+
+
+@pytest.mark.soak
+def test_images_logs_exec_and_volumes_between_two_homes(sites: Swarm, tmp_path: Path) -> None:
+    m1, w3 = sites.lab.nodes["m1"], sites.lab.nodes["w3"]
+    (tmp_path / "Dockerfile").write_text("FROM busybox:latest\nCOPY Dockerfile /made-at-home\n")
+    w3.flota("image", "build", "-t", "homemade:1", str(tmp_path))
+    program = "echo hello from $(busybox hostname); echo start >>/data/starts; exec busybox sleep 1000"
+    m1.flota(
+        *("service", "create", "-q", "--name", "db", "--constraint", "node.hostname==w4", "--init"),
+        *("--hostname", "{{.Node.Hostname}}", "--mount", "source=data,target=/data"),
+        *("homemade:1", "busybox", "sh", "-c", program),
+    )
+    wait_until(lambda: "hello from w4" in m1.flota("service", "logs", "db"), "its log")
+    assert "FROM" in m1.flota("exec", "db", "busybox", "cat", "/made-at-home")
+
+    m1.flota("service", "update", "-q", "--constraint-rm", "node.hostname==w4", "db")
+    m1.flota("volume", "move", "data", "w3")
+    wait_until(lambda: sites.running("db") == {"w3": 1}, "db runs on w3")
+    assert m1.flota("exec", "db", "busybox", "cat", "/data/starts").count("start") >= 2
+
+    homes = ("--constraint-add", "node.hostname!=m1", "--constraint-add", "node.hostname!=w1")
+    copied = ("--constraint-add", "node.hostname!=w2", "--mount-add", "source=data,target=/data,copies=2,every=5s")
+    m1.flota("service", "update", "-q", *homes, *copied, "db")
+    volumes = sites.lab.nodes["w4"].disk / "flota/volumes"
+    m1.flota("exec", "db", "busybox", "touch", "/data/copied")
+    wait_until(lambda: any(volumes.glob("*/_data/copied")), "a copy on w4")

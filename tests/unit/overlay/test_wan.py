@@ -1,0 +1,192 @@
+"""Tunnels between nodes: what the leader tells of nodes, and what a node makes of it."""
+
+import math
+
+import pytest
+
+from flota.manager.dispatcher.sanitizing import described
+from flota.manager.dispatcher.wan_nodes import WanNodes
+from flota.overlay.wan.device import peers_in
+from flota.overlay.wan.links import SILENCE, Links, Seen, wan_mtu
+from flota.v1.node_reach import TUNNEL_RANGES, is_hidden, is_inside, open_address_of, tunnel_address_of
+from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
+from flota.v1.types_pb2 import NodeState, NodeTunnels, TunnelKey
+
+
+def node(name, advertised, seen="", local="", *, direct=True, unreached=()):
+    key = TunnelKey(public_key=name.encode().ljust(32), port=51822)
+    local = local or advertised
+    reach = NodeReach(
+        key=key, local_address=local, translated=local != advertised, leads_to_managers=direct, unreached=unreached
+    )
+    made = Node(id=name, description=NodeDescription(data_path_address=advertised, reach=reach))
+    made.description.subnets.append(f"{local.rpartition('.')[0]}.0/24")
+    made.status.address, made.status.state = seen or advertised, NodeState.NODE_STATE_READY
+    if name.startswith("m"):
+        made.manager_status.address = f"{advertised}:2377"
+    return made
+
+
+PUBLIC = node("m1", "203.0.113.1")
+CLOUD = [node(f"c{n}", f"203.0.113.{n}", local=f"172.16.0.{n}") for n in (2, 3)]
+HOMES = [node(f"h{n}", "192.168.1.10", f"198.51.100.{n}") for n in (1, 2)]
+
+
+class Leader:
+    """What each node holds after it has heard of all that was touched."""
+
+    def __init__(self, *nodes, policy=NodeTunnels.NODE_TUNNELS_REQUIRED):
+        self.held, self._touched = {}, []
+        self.wan = WanNodes(lambda nodes, keys: self._touched.extend((n, key[1]) for key in keys for n in nodes))
+        self.wan.set_policy(policy)
+        for one in nodes:
+            self.set(one)
+
+    def set(self, one, removed=False):
+        self.wan.set_node(one, removed)
+        while self._touched:
+            holder, other = self._touched.pop()
+            held = self.held.setdefault(holder, {})
+            held.pop(other, None)
+            held.update({change.wan_node.id: change.wan_node for change in self.wan.update(holder, other)})
+        for holder, held in self.held.items():
+            assert held == {change.wan_node.id: change.wan_node for change in self.wan.complete(holder)}
+
+    def relays(self):
+        return {one.id for held in self.held.values() for one in held.values() if one.relay}
+
+
+class WireGuard:
+    """A node's links, and what they have made of its device."""
+
+    def __init__(self, leader, name):
+        self.links, self.seen, self.endpoints = Links(), {}, {}
+        self.links.follow(name, leader.held[name])
+
+    def step(self, now, heard=()):
+        for key in (name.encode().ljust(32) for name in heard):
+            self.seen[key] = Seen(self.seen[key].allowed, 0.0, self.seen[key].received + 1)
+        self.links.observe(self.seen, now)
+        for one in self.links.settings(self.seen, now)[0]:
+            old = self.seen.get(one.key, Seen())
+            self.seen[one.key] = Seen(one.allowed, old.handshake_age, old.received)
+            if one.endpoint:
+                self.endpoints.setdefault(one.key.strip().decode(), []).append(one.endpoint.rpartition(":")[0])
+
+    def is_direct(self, name):
+        return f"{tunnel_address_of(name)}/32" in self.seen[name.encode().ljust(32)].allowed
+
+
+@pytest.mark.parametrize(
+    ("one", "inside", "hidden", "open_address"),
+    [
+        (node("w", "10.0.0.2"), True, False, ""),
+        (node("m", "10.0.0.1"), True, False, "10.0.0.1"),
+        (PUBLIC, False, False, "203.0.113.1"),
+        (CLOUD[0], False, False, "203.0.113.2"),
+        (HOMES[0], False, True, ""),
+        pytest.param(node("w", "10.0.0.2", "10.0.0.200"), True, False, "", id="through a load balancer"),
+        pytest.param(node("w", "100.64.0.2", "198.51.100.1", direct=False), True, False, "", id="data path in a VPN"),
+        pytest.param(node("w", "100.64.0.2", "10.0.0.2", "10.0.0.2"), True, False, "", id="its VPN is not up yet"),
+    ],
+)
+def test_where_a_node_is(one, inside, hidden, open_address):
+    assert (is_inside(one), is_hidden(one), open_address_of(one)) == (inside, hidden, open_address)
+
+
+def test_one_private_network_hears_nothing_of_tunnels():
+    leader = Leader(node("m1", "10.0.0.1"), node("w1", "10.0.0.2"))
+    assert not leader.held
+    leader.set(HOMES[0])
+    assert leader.held["w1"].keys() == {"m1", "w1", "h1"}
+    assert WireGuard(leader, "w1").links.ways(0).keys() == {"h1"}, "the private network keeps plain VXLAN"
+    leader.set(HOMES[0], removed=True)
+    assert not any(leader.held.values())
+
+
+def test_an_older_worker_is_told_nothing_and_has_no_tunnel():
+    old = node("w1", "203.0.113.9")
+    old.description.ClearField("reach")
+    leader = Leader(PUBLIC, old, CLOUD[0])
+    assert "w1" not in leader.held
+    assert leader.held["m1"].keys() == {"m1", "c2"}
+    assert not Leader(PUBLIC, CLOUD[0], policy=NodeTunnels.NODE_TUNNELS_OFF).held
+
+
+def test_homes_with_one_subnet_are_told_apart():
+    leader = Leader(PUBLIC, *HOMES)
+    assert len({one.vtep for one in leader.held["m1"].values()}) == 3
+
+
+def test_the_relay_is_a_node_that_homes_reach():
+    leader = Leader(PUBLIC, CLOUD[0], *HOMES)
+    assert leader.relays() == {"m1"}
+    leader.set(node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"]))
+    assert leader.relays() == {"c2"}
+    leader.set(HOMES[0])
+    assert leader.relays() == {"c2"}
+    down = node("c2", "203.0.113.2", local="172.16.0.2")
+    down.status.state = NodeState.NODE_STATE_DOWN
+    leader.set(down)
+    assert leader.relays() == {"m1"}
+
+
+def test_the_private_address_is_tried_first_and_kept_if_it_answers():
+    leader = Leader(PUBLIC, *CLOUD)
+    near, far = WireGuard(leader, "c2"), WireGuard(leader, "c2")
+    for one, heard in ((near, ["c3"]), (far, [])):
+        one.step(0)
+        one.step(1, heard)
+    assert near.endpoints["c3"] == ["172.16.0.3"]
+    assert far.endpoints["c3"] == ["172.16.0.3", "203.0.113.3"]
+
+
+def test_a_silent_peer_is_reached_through_the_relay():
+    here = WireGuard(Leader(PUBLIC, CLOUD[0], HOMES[0]), "h1")
+    here.step(0)
+    assert TUNNEL_RANGES[4] in here.seen[PUBLIC.description.reach.key.public_key].allowed
+    assert not here.is_direct("c2")
+    here.step(1, ["m1", "c2"])
+    assert here.is_direct("c2")
+    here.step(2 + SILENCE, ["m1"])
+    assert not here.is_direct("c2")
+    assert here.links.unreached(2 + SILENCE) == ["c2"]
+
+
+def test_the_learned_endpoint_of_a_home_is_never_overwritten():
+    here = WireGuard(Leader(PUBLIC, CLOUD[0], HOMES[0]), "c2")
+    here.step(0)
+    here.step(1, ["h1"])
+    for now in range(2, 200):
+        here.step(now)
+    assert here.endpoints["h1"] == ["192.168.1.10"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "before"), [(NodeTunnels.NODE_TUNNELS_REQUIRED, {"c2"}), (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, set())]
+)
+def test_only_an_upgraded_swarm_goes_on_in_the_clear_while_a_tunnel_is_blocked(policy, before):
+    here = WireGuard(Leader(PUBLIC, CLOUD[0], policy=policy), "m1")
+    here.step(0)
+    assert here.links.ways(0).keys() == before
+    here.step(1, ["c2"])
+    assert here.links.ways(1) == {"c2": tunnel_address_of("c2")}
+
+
+def test_the_mtu_is_that_of_the_narrowest_node():
+    nodes = Leader(PUBLIC, *CLOUD).held["m1"]
+    nodes["c2"].mtu = 9001
+    assert wan_mtu(nodes) == 1420
+    nodes["c3"].mtu = 1280
+    assert wan_mtu(nodes) == 1200
+
+
+def test_a_false_report_harms_no_other_node():
+    told = NodeReach(key=TunnelKey(public_key=b"short"), local_address="$(x)", mtu=1, unreached=["a"] * 999)
+    kept = described(NodeDescription(reach=told)).reach
+    assert (kept.HasField("key"), kept.local_address, kept.mtu, len(kept.unreached)) == (False, "", 1000, 20)
+
+
+def test_what_wg_prints():
+    dump = "cHJpdmF0ZQ==\tcHVibGlj\t51822\toff\nYQ==\t(none)\t(none)\t244.0.0.1/32,240.0.0.0/6\t0\t148\t0\t25\n"
+    assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148)}
