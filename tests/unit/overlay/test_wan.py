@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.manager.dispatcher.sanitizing import described
 from flota.manager.dispatcher.wan_nodes import WanNodes
 from flota.overlay.wan.device import peers_in
@@ -190,3 +191,13 @@ def test_a_false_report_harms_no_other_node():
 def test_what_wg_prints():
     dump = "cHJpdmF0ZQ==\tcHVibGlj\t51822\toff\nYQ==\t(none)\t(none)\t244.0.0.1/32,240.0.0.0/6\t0\t148\t0\t25\n"
     assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148)}
+
+
+def test_doctor_names_a_silent_tunnel_and_a_node_without_any():
+    without = node("c2", "203.0.113.2")
+    without.description.reach.ClearField("key")
+    home = node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"])
+    warned, failed = node_tunnels([PUBLIC, without, home])
+    assert "not encrypted" in str(warned)
+    assert "let UDP 51822 through to 203.0.113.1" in str(failed)
+    assert not list(node_tunnels([PUBLIC, *HOMES]))
