@@ -1,5 +1,6 @@
 """A swarm in several places: a public node, two behind a cloud's 1:1 NAT, and two homes with the same subnet."""
 
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,8 @@ from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("sites")
 SERVER = ("busybox:latest", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
+# Of the networks plain and secret.
+MTUS = (1370, 1290)
 WATCH = """table bridge watch {
     counter clear {}
     chain forward {
@@ -36,29 +39,25 @@ def sites() -> Iterator[Swarm]:
 
 
 def unreached(swarm: Swarm) -> list[str]:
-    """Each task downloads a megabyte or so from each other one, on both networks; what failed."""
+    """Each task sends each other one a full-size packet, on both networks; what got no answer."""
     names = {node.id: name for name, node in swarm.nodes().items()}
-    tasks = [task for task in swarm.tasks("web") if task.status.state == task.desired_state and task.networks]
+    tasks = [task for task in swarm.tasks("web") if task.status.state == task.desired_state]
     assert len(tasks) == 5
     failed = []
     for task in tasks:
-        addresses = [
-            place.addresses[0].partition("/")[0]
+        mtus = dict(zip((attachment.target for attachment in task.spec.networks), MTUS, strict=True))
+        pings = [
+            f"busybox ping -q -c 1 -W 5 -s {mtus[place.network_id] - 28} {address} >/dev/null || echo {address} &"
             for other in tasks
             for place in other.networks
-            if other is not task and place.network_id in networks_of(task)
+            if other is not task and place.network_id in mtus
+            for address in [place.addresses[0].partition("/")[0]]
         ]
-        assert len(addresses) == 8
-        fetch = "busybox timeout 5 busybox wget -q -O /dev/null http://$a/busybox || echo $a"
-        script = f"for a in {' '.join(addresses)}; do ({fetch}) & done; wait"
+        assert len(pings) == 8
         node = swarm.lab.nodes[names[task.node_id]]
-        done = node.exec(["nsenter", f"--net=/run/flota/netns/{task.id}", "sh", "-c", script])
+        done = node.exec(["nsenter", f"--net=/run/flota/netns/{task.id}", "sh", "-c", " ".join([*pings, "wait"])])
         failed += [f"{node.name} → {address}" for address in done.stdout.split()]
     return failed
-
-
-def networks_of(task) -> set[str]:
-    return {attachment.target for attachment in task.spec.networks}
 
 
 def all_reach_all(swarm: Swarm) -> None:
@@ -79,11 +78,15 @@ def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: S
     lab = sites.lab
     for node in lab.nodes.values():
         # Round robin: once to each task.
-        fetch = f"busybox timeout 20 busybox wget -q -O /dev/null http://{node.local_address}:8080/busybox"
-        node.exec(["sh", "-ec", f"for n in 1 2 3 4 5; do {fetch}; done"])
+        fetch = f"busybox wget -q -O - http://{node.local_address}:8080/busybox | head -c 50000 | wc -c"
+        assert node.exec(["sh", "-c", f"for n in 1 2 3 4 5; do {fetch}; done"]).stdout.split() == ["50000"] * 5
     switch = machine.find(lab.name)["switch"]
     assert "packets 0 " in wire.inside(switch, ["nft", "list", "counter", "bridge", "watch", "clear"])
     assert lab.nodes["w2"].local_address in endpoints(lab, "w1"), "neighbours use their private addresses"
+    task = sites.tasks("web")[0]
+    [home] = [lab.nodes[name] for name, node in sites.nodes().items() if node.id == task.node_id]
+    links = home.exec(["nsenter", f"--net=/run/flota/netns/{task.id}", "ip", "link"]).stdout
+    assert {int(mtu) for mtu in re.findall(r"eth.* mtu (\d+)", links)} == set(MTUS)
 
 
 def test_a_router_gets_another_address(sites: Swarm) -> None:
