@@ -35,7 +35,8 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
 
     The tunnels between nodes carry networks, images and volumes, and open no other port of the node. `listening` is
     the address at which the node serves the last two, if not at all of its addresses. What is meant for the tunnels
-    never leaves by another way.
+    never leaves by another way. VXLAN is masqueraded into them, which spoils its UDP checksum while the inner one is
+    left to a device: the receiver clears it, as WireGuard vouches for the packet. (IPv6 must have one: wan/links.py.)
     """
     wan = f'"{WAN_PREFIX}*"'
     family = "ip6" if ":" in listening else "ip"
@@ -56,6 +57,7 @@ table inet flota {{
     set peers6 {{ type ipv6_addr; }}
     chain input {{ type filter hook input priority filter; policy accept; }}
     chain from_wan {{ }}
+    chain checksums {{ type filter hook prerouting priority raw; policy accept; }}
     chain leaks {{ type filter hook output priority filter; policy accept; }}
     chain prerouting {{ type nat hook prerouting priority dstnat; policy accept; }}
     chain output {{ type nat hook output priority -100; policy accept; }}
@@ -65,6 +67,7 @@ table inet flota {{
 flush chain inet flota input
 flush chain inet flota from_wan
 flush chain inet flota leaks
+flush chain inet flota checksums
 flush chain inet flota prerouting
 flush chain inet flota output
 flush chain inet flota forward
@@ -76,6 +79,9 @@ table inet flota {{
         meta l4proto {{ icmp, ipv6-icmp }} accept
         ct state established,related accept
         drop
+    }}
+    chain checksums {{
+        iifname {wan} meta nfproto ipv4 udp dport {port} udp checksum set 0
     }}
     chain leaks {{
         ip daddr {TUNNEL_RANGES[4]} {tunnelled} oifname != {wan} drop
@@ -111,7 +117,6 @@ table inet flota {{
     }}
     chain postrouting {{
         oifname {wan} ip saddr != {{ {TUNNEL_RANGES[4]}, {PROBE_RANGE} }} masquerade
-        oifname {wan} ip6 saddr != {TUNNEL_RANGES[6]} masquerade
         ip saddr {{ 127.0.0.0/8, {UPLINK_RANGE} }} oifname "fl-*" masquerade
         ip saddr {UPLINK_RANGE} masquerade
         ip6 saddr {{ ::1, {UPLINK_RANGE_IPV6} }} oifname "fl-*" masquerade

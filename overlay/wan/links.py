@@ -162,6 +162,9 @@ class Links:
         assert self.own is not None
         version = version_of(self.own.vtep)
         allowed = {f"{probe_address_of(peer.id)}/32"}
+        if version == 6 and peer.local_address:
+            # Its VXLAN keeps that source address; over IPv4 it is masqueraded.
+            allowed.add(f"{peer.local_address}/128")
         if peer.relay:
             # WireGuard chooses the longest prefix: the relay gets what no other peer has.
             allowed.add(TUNNEL_RANGES[version])

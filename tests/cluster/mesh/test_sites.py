@@ -78,7 +78,9 @@ def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: S
     lab = sites.lab
     for node in lab.nodes.values():
         # Round robin: once to each task.
-        fetch = f"busybox wget -q -O - http://{node.local_address}:8080/busybox | head -c 50000 | wc -c"
+        fetch = (
+            f"busybox timeout 30 busybox wget -q -O - http://{node.local_address}:8080/busybox | head -c 50000 | wc -c"
+        )
         assert node.exec(["sh", "-c", f"for n in 1 2 3 4 5; do {fetch}; done"]).stdout.split() == ["50000"] * 5
     switch = machine.find(lab.name)["switch"]
     assert "packets 0 " in wire.inside(switch, ["nft", "list", "counter", "bridge", "watch", "clear"])
