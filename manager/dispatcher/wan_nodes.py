@@ -14,6 +14,18 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 
 
+def vtep_of(node: Node, policy: NodeTunnels.ValueType) -> str:
+    """The address that a node is known by on networks. That of a home network may be another home's, too."""
+    is_own = bool(node.description.data_path_address) and policy != NodeTunnels.NODE_TUNNELS_REQUIRED
+    if _takes_part(node, policy) and not is_own and is_hidden(node):
+        return tunnel_address_of(node.id, 6 if ":" in node.description.reach.local_address else 4)
+    return data_path_of(node)
+
+
+def _takes_part(node: Node, policy: NodeTunnels.ValueType) -> bool:
+    return node.description.reach.HasField("key") and policy != NodeTunnels.NODE_TUNNELS_OFF
+
+
 class WanNodes:
     """`touch` is called with the nodes that have to hear of keys, and the keys."""
 
@@ -35,16 +47,13 @@ class WanNodes:
         return before != policy
 
     def vtep_of(self, node: Node) -> str:
-        """The address that the node is known by on networks. That of a home network may be another home's, too."""
-        reach = node.description.reach
-        if self._takes_part(node) and is_hidden(node) and (self._is_required or not node.description.data_path_address):
-            return tunnel_address_of(node.id, 6 if ":" in reach.local_address else 4)
-        return data_path_of(node)
+        """Under the swarm's present policy."""
+        return vtep_of(node, self._policy)
 
     def set_node(self, node: Node, removed: bool) -> None:
         """A node came, changed or went."""
         was_active, old = bool(self._outside), self._nodes.get(node.id)
-        new = self._told(node) if not removed and self._takes_part(node) else None
+        new = self._told(node) if not removed and _takes_part(node, self._policy) else None
         if new is None:
             self._nodes.pop(node.id, None)
         else:
@@ -73,13 +82,6 @@ class WanNodes:
             change.wan_node.relay = other == self._relay
             yield change
 
-    @property
-    def _is_required(self) -> bool:
-        return self._policy == NodeTunnels.NODE_TUNNELS_REQUIRED
-
-    def _takes_part(self, node: Node) -> bool:
-        return node.description.reach.HasField("key") and self._policy != NodeTunnels.NODE_TUNNELS_OFF
-
     def _told(self, node: Node) -> WanNode:
         reach = node.description.reach
         return WanNode(
@@ -90,7 +92,7 @@ class WanNodes:
             local_address=reach.local_address,
             inside=is_inside(node),
             mtu=reach.mtu,
-            required=self._is_required,
+            required=self._policy == NodeTunnels.NODE_TUNNELS_REQUIRED,
         )
 
     def _note_relays(self, node: Node, told: WanNode | None) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from flota.base.background import TaskGroup
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.trials import failed_trials, published_ports, trial_networks, trials_of
+from flota.manager.nodecalls.trials import failed_trials, ports_to_try, trial_networks, trials_of
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, NotFound, Unsupported
@@ -26,7 +26,7 @@ from flota.v1.checks_pb2 import (
     NetworkReport,
 )
 from flota.v1.network_options import is_encrypted
-from flota.v1.objects_pb2 import Node
+from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import NodeState
 
 _CHECK = "/flota.v1.NetworkChecks/CheckNetworks"
@@ -93,7 +93,8 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
 
     async def _check(self, group: Sequence[Node], targets: Sequence[Node]) -> list[NetworkReport]:
         """Each node of `group` tries the others of it, the ports of the next one, and the ways to all `targets`."""
-        trial = trial_networks(group)
+        cluster = self._store.cluster or Cluster()
+        trial = trial_networks(group, cluster.spec.node_tunnels)
         held: dict[str, Sequence[HeldTrial]] = {}
         untried: dict[str, str] = {}
 
@@ -107,7 +108,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
             request = CheckNetworksRequest(
                 nodes=[_checked(one) for one in targets if one.id != node.id],
                 trials=trials_of(node.id, trial, held),
-                ports=published_ports(self._store, neighbour.id) if neighbour is not node else (),
+                ports=ports_to_try(self._store, node, neighbour),
             )
             report = await self._ask(node, request)
             report.untried = untried.get(node.id, "")

@@ -5,11 +5,13 @@ from ipaddress import IPv4Network
 
 from flota.manager.allocator.networks import FIRST_VNI
 from flota.manager.dispatcher.peers import endpoint_of, is_ready, node_peer
+from flota.manager.dispatcher.wan_nodes import vtep_of
 from flota.manager.store import ReadTables
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.network_options import ENCRYPTED_OPTION
+from flota.v1.node_reach import is_hidden, is_inside
 from flota.v1.objects_pb2 import Network, Node
-from flota.v1.types_pb2 import PortConfig
+from flota.v1.types_pb2 import NodeTunnels, PortConfig
 
 _PLAIN, _ENCRYPTED = "trialplain", "trialencrypted"
 # For documentation (RFC 5737); the networks are internal, so any would do.
@@ -17,7 +19,9 @@ _SUBNET = IPv4Network("192.0.2.0/24")
 MOST_PORTS = 20
 
 
-def trial_networks(nodes: Sequence[Node]) -> HoldTrialRequest:
+def trial_networks(
+    nodes: Sequence[Node], tunnels: NodeTunnels.ValueType = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
+) -> HoldTrialRequest:
     """One network of each kind between at most 250 nodes; the encrypted one between those that have WireGuard."""
     request = HoldTrialRequest()
     for number, network_id in enumerate((_PLAIN, _ENCRYPTED), 1):
@@ -29,7 +33,8 @@ def trial_networks(nodes: Sequence[Node]) -> HoldTrialRequest:
         request.networks.append(network)
         for host, node in enumerate(nodes, 1):
             if network_id == _PLAIN or node.description.tunnel_keys:
-                peer = node_peer(network_id, node.id, endpoint_of(node), lambda one: one == _ENCRYPTED)
+                endpoint = endpoint_of(node, vtep_of(node, tunnels))
+                peer = node_peer(network_id, node.id, endpoint, lambda one: one == _ENCRYPTED)
                 peer.addresses.append(f"{_SUBNET[host]}/{_SUBNET.prefixlen}")
                 request.peers.append(peer)
     return request
@@ -57,6 +62,13 @@ def failed_trials(held: Sequence[HeldTrial]) -> Iterator[CheckedTrial]:
     for one in held:
         if one.error:
             yield CheckedTrial(network_id=one.network_id, encrypted=one.network_id == _ENCRYPTED, error=one.error)
+
+
+def ports_to_try(tables: ReadTables, node: Node, neighbour: Node) -> list[CheckedPort]:
+    """Those of its neighbour, unless they are in another private network; behind a router also its own."""
+    is_open = not is_hidden(neighbour) and (is_inside(node) or not is_inside(neighbour))
+    found = published_ports(tables, neighbour.id) if is_open and neighbour is not node else []
+    return found + (published_ports(tables, node.id) if is_hidden(node) else [])
 
 
 def published_ports(tables: ReadTables, node_id: str) -> list[CheckedPort]:

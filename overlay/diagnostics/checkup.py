@@ -114,7 +114,7 @@ class Checkup:
             ways = [on_thread(look, node, (self._view.port, *PORTS)) for node in nodes]
             inside = [on_thread(self._check_task, task, paths) for task, paths in self._checked_tasks()]
             trials = [on_thread(try_path, trial, self._view.run_directory) for trial in request.trials]
-            addresses = {node.id: node.address for node in nodes}
+            addresses = {node.id: node.address for node in request.nodes} | {self._view.node_id: "127.0.0.1"}
             ports = [on_thread(try_port, port, addresses[port.node_id]) for port in request.ports]
             report = NetworkReport(node_id=self._view.node_id, ways=await asyncio.gather(*ways))
             for name, paths in await asyncio.gather(*inside):

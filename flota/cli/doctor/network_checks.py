@@ -10,10 +10,12 @@ import grpc
 
 from flota.cli.doctor import network, subnets, trials
 from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.client.session import failure_of
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
 from flota.v1.control_pb2 import GetClusterRequest, ListNetworksRequest, ListNodesRequest, ListTasksRequest
 from flota.v1.network_options import is_encrypted
+from flota.v1.node_reach import data_path_of, tunnel_address_of
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -78,7 +80,9 @@ async def _check_all(session: Session) -> tuple[list[Finding], bool]:
         nodes={node.id: node.description.hostname for node in nodes},
         networks={one.id: one.spec.annotations.name for one in networks.networks},
         addresses={
-            node.description.data_path_address or node.status.address: node.description.hostname for node in nodes
+            address: node.description.hostname
+            for node in nodes
+            for address in (data_path_of(node), tunnel_address_of(node.id))
         },
     )
     reports.sort(key=lambda report: names.node(report.node_id))
@@ -94,6 +98,7 @@ async def _check_all(session: Session) -> tuple[list[Finding], bool]:
         *_between_nodes(looked, names, encrypts),
         *network.encryption(nodes, encrypts, names),
         *(network.tunnels(looked, names) if encrypts else ()),
+        *node_tunnels(nodes),
         *network.paths(looked, names),
         *told_names,
         *network.addresses(networks.use, names),

@@ -91,6 +91,11 @@ def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: S
     assert {int(mtu) for mtu in re.findall(r"eth.* mtu (\d+)", links)} == set(MTUS)
 
 
+def test_doctor_finds_no_fault(sites: Swarm) -> None:
+    all_reach_all(sites)
+    sites.lab.nodes["m1"].flota("network", "doctor")
+
+
 def test_a_router_gets_another_address(sites: Swarm) -> None:
     address = sites.lab.renumber("w3")
     wait_until(lambda: address in endpoints(sites.lab, "m1"), "m1 follows w3")
