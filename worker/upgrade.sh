@@ -1,5 +1,6 @@
 #!/bin/sh
-# upgrade.sh DIRECTORY VERSION: apt installs that release of flota, newer or older than what is there.
+# upgrade.sh DIRECTORY VERSION [FILE]: apt installs that release of flota, newer or older than what is there; from FILE
+# if there is one.
 #
 # The package restarts the daemon, so this must not be the daemon's child: calls/upgrades.py has systemd run it. It
 # leaves apt's words in DIRECTORY/log and apt's exit status in DIRECTORY/outcome, and holds DIRECTORY/lock meanwhile.
@@ -14,7 +15,10 @@ export DEBIAN_FRONTEND=noninteractive LC_ALL=C NEEDRESTART_SUSPEND=1
 again=
 # apt does nothing for a version that is installed already, and then nothing would restart the daemon.
 [ "$(dpkg-query --show --showformat='${Version}' flota)" != "$version" ] || again=--reinstall
+# A file's new dependencies come from Debian's sources, whose lists may be old.
+[ $# -lt 3 ] || apt-get install -qs --no-install-recommends --allow-downgrades "$3" 2>&1 </dev/null 9>&- \
+  | grep -q ' 0 newly installed' || apt-get update -q >log 2>&1 </dev/null 9>&-
 # Keep changed configuration files.
 apt-get install -qy --no-install-recommends --allow-downgrades $again -o DPkg::Lock::Timeout=300 \
-  -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "flota=$version" >log 2>&1 </dev/null 9>&-
+  -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "${3:-flota=$version}" >log 2>&1 </dev/null 9>&-
 echo $? >outcome.new && sync outcome.new && mv outcome.new outcome

@@ -14,7 +14,7 @@ from enum import Enum
 
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NodeRole, NodeState
-from flota.v1.upgrades_pb2 import NodeRelease, Upgrade
+from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
 
 # Log entries that a manager may lack and still count as caught up, as some are always in flight.
 _CLOSE = 100
@@ -78,12 +78,18 @@ def offered(releases: Iterable[NodeRelease]) -> list[str]:
     return sorted({release.offered for release in releases if release.offered})
 
 
-def hindrance(node: Node, release: NodeRelease | None, target: str) -> str:
-    """Why a node cannot be upgraded by this command; empty when it can, or need not be."""
+def hindrance(node: Node, release: NodeRelease | None, target: str, packages: Sequence[Package] = ()) -> str:
+    """Why a node cannot be upgraded; empty when it can, or need not be. `packages`: the user's files."""
     if release is None:
         return f"it is {_state(node)}"
     if release.error:
         return release.error
+    if packages and target != release.running:
+        if not release.architecture:
+            return "its flota is too old to take a package file: copy the file there, and run apt install ./FILE"
+        if all(package.architecture != release.architecture for package in packages):
+            return f"it needs a package for {release.architecture}: give --package once for each architecture"
+        return ""
     if target in (release.running, *release.available):
         return ""
     return f"its package sources have no flota {target}".rstrip()

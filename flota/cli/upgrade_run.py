@@ -62,11 +62,11 @@ class RealSwarm:
         self._names: dict[str, str] = {}
         self._autolock = False
 
-    async def survey(self) -> Picture:
-        """A snapshot with the releases of all nodes, and those that apt offers them. Raises AioRpcError."""
+    async def survey(self, offers: bool) -> Picture:
+        """A snapshot with the releases of all nodes; `offers`: also those that apt offers. Raises AioRpcError."""
         answer = await self._session.control.GetCluster(GetClusterRequest())
         self._autolock = answer.cluster.spec.encryption.auto_lock_managers
-        request = CheckReleasesRequest(offers=True)
+        request = CheckReleasesRequest(offers=offers)
         return await self._picture(
             {release.node_id: release async for release in self._session.upgrades.CheckReleases(request)}
         )

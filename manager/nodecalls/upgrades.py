@@ -1,15 +1,25 @@
-"""The NodeUpgrades service on the leader: nodes say which release they run, and install another."""
+"""The NodeUpgrades service on the leader: nodes say which release they run, pass packages on, and install another."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
 from typing import Any
 
 from flota.manager.nodecalls.calls import NodeCalls
 from flota.manager.store import Store
-from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, PermissionDenied
+from flota.rpc.errors import FailedPrecondition, FlotaError, Internal, InvalidArgument, PermissionDenied
 from flota.v1 import upgrades_pb2_grpc
 from flota.v1.types_pb2 import NodeState
-from flota.v1.upgrades_pb2 import BeginUpgradeRequest, CheckReleasesRequest, NodeRelease, Upgrade
+from flota.v1.upgrades_pb2 import (
+    BeginUpgradeRequest,
+    CheckReleasesRequest,
+    CopyPackageRequest,
+    GetPackageRequest,
+    NodeRelease,
+    Package,
+    PackagePart,
+    Upgrade,
+)
 
 _SERVICE = "/flota.v1.NodeUpgrades/"
 # Nodes that are asked at the same time, and the seconds one may take: it may have to fetch lists of packages.
@@ -17,6 +27,7 @@ _AT_ONCE = 50
 _LIMIT = 150.0
 # What a node says whose release does not have this service.
 _TOO_OLD = "its flota is too old to upgrade itself: install the new release there by hand this time (docs/install.md)"
+_KEEPS_NONE = "its flota is too old to keep packages: install the file there with apt this time"
 
 
 class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
@@ -65,3 +76,52 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
             return await self._nodes.ask(request.node_id, f"{_SERVICE}BeginUpgrade", request, Upgrade)
         except PermissionDenied:
             raise FailedPrecondition(_TOO_OLD) from None
+
+    async def GetPackage(self, request: GetPackageRequest, context: Any) -> AsyncGenerator[PackagePart, None]:
+        """Raises NotFound and Unavailable (the node), and what the node says."""
+
+        async def only() -> AsyncIterator[bytes]:
+            yield request.SerializeToString()
+
+        try:
+            async with aclosing(self._nodes.call(request.node_id, f"{_SERVICE}GetPackage", only())) as parts:
+                async for part in parts:
+                    yield PackagePart.FromString(part)
+        except PermissionDenied:
+            raise FailedPrecondition(_KEEPS_NONE) from None
+
+    async def PutPackage(self, request_iterator: AsyncIterator[PackagePart], context: Any) -> Package:
+        """Raises InvalidArgument, NotFound and Unavailable (the node), and what the node says."""
+        parts = aiter(request_iterator)
+        first = await anext(parts, PackagePart())
+        if not first.node_id:
+            raise InvalidArgument("node_id is missing: which node?")
+        return await self._put(first.node_id, first, parts)
+
+    async def CopyPackage(self, request: CopyPackageRequest, context: Any) -> Package:
+        """Raises what GetPackage and PutPackage raise."""
+        wanted = GetPackageRequest(node_id=request.source_id, version=request.version)
+        async with aclosing(self.GetPackage(wanted, context)) as parts:
+            return await self._put(request.node_id, await anext(parts, PackagePart()), parts)
+
+    async def _put(self, node_id: str, first: PackagePart, rest: AsyncIterator[PackagePart]) -> Package:
+        broken: list[FlotaError] = []
+
+        async def requests() -> AsyncIterator[bytes]:
+            yield first.SerializeToString()
+            try:
+                async for part in rest:
+                    yield part.SerializeToString()
+            except FlotaError as error:
+                # The node gets the stream's end, and drops what it has.
+                broken.append(error)
+
+        try:
+            async with aclosing(self._nodes.call(node_id, f"{_SERVICE}PutPackage", requests())) as answers:
+                async for answer in answers:
+                    return Package.FromString(answer)
+        except PermissionDenied:
+            raise FailedPrecondition(_KEEPS_NONE) from None
+        except InvalidArgument as error:
+            raise (broken[0] if broken else error) from None
+        raise Internal(f"node {node_id} gave no answer to PutPackage")

@@ -34,8 +34,8 @@ _ALIGN = 8
 # Bytes of a file's first record, at most.
 _LONGEST_HEAD = 4096
 CURE = (
-    "the log is damaged and entries this manager promised to keep may be lost; remove this manager from the swarm, "
-    "delete its Raft directory and join again, or restore a backup"
+    "the log is damaged and entries this manager promised to keep may be lost; demote it on another manager, run "
+    "flota swarm leave --force here and join again, or restore a backup"
 )
 
 

@@ -21,7 +21,7 @@ Signed-By:
 @key@
 SOURCE
 
-export DEBIAN_FRONTEND=noninteractive
+export DEBIAN_FRONTEND=noninteractive FLOTA_HOST=unix:///run/flota/flota.sock
 log=$(mktemp)
 for step in "update -q" "install -qy --no-install-recommends flota"; do
   tries=0

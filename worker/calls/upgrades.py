@@ -7,6 +7,7 @@ next worker:
                  /log        what apt printed
                  /outcome    apt's exit status, once it has ended
                  /lock       held until then
+                 /packages/  package files (kept_packages.py), preferred to apt's of the same version
 """
 
 import asyncio
@@ -23,16 +24,23 @@ from typing import Any
 
 import structlog
 
+from flota.base.package_files import VERSION, running_version
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import upgrades_pb2_grpc
-from flota.v1.upgrades_pb2 import BeginUpgradeRequest, CheckReleasesRequest, NodeRelease, Upgrade
+from flota.v1.upgrades_pb2 import (
+    BeginUpgradeRequest,
+    CheckReleasesRequest,
+    CopyPackageRequest,
+    GetPackageRequest,
+    NodeRelease,
+    Package,
+    PackagePart,
+    Upgrade,
+)
+from flota.worker.kept_packages import KeptPackages
 
 _log = structlog.get_logger("upgrade")
-# The Debian package has a directory for each version (tools/deb/postinst).
-_PACKAGED = Path("/usr/lib/flota")
 _BY_HAND = "no Debian package installed flota there: upgrade it as it was installed, then run flota setup"
-# Debian's policy, 5.6.12.
-_VERSION = re.compile(r"[0-9][A-Za-z0-9.+:~-]{0,99}")
 # Seconds: for apt to look for new packages, for any other command, until an installation holds its lock.
 _REFRESH_LIMIT = 120.0
 _LIMIT = 30.0
@@ -46,7 +54,10 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
     def __init__(self, directory: Path, prefix: Path = Path(sys.prefix)) -> None:
         """`directory` keeps the files above; `prefix` is where the flota that runs is installed."""
         self._directory = directory
-        self._running = prefix.name if prefix.parent == _PACKAGED else ""
+        self._running = running_version(prefix)
+        self._packages = KeptPackages(directory / "packages", self._running)
+        self._packages.remove_drafts()
+        self._architecture = ""
         self._turn = asyncio.Lock()
 
     async def CheckReleases(self, request: CheckReleasesRequest, context: Any) -> AsyncIterator[NodeRelease]:
@@ -55,6 +66,8 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
             yield NodeRelease(error=_BY_HAND)
             return
         release = NodeRelease(running=self._running, upgrade=await asyncio.to_thread(self._newest))
+        release.architecture = await self._own_architecture()
+        release.packages.extend(await self._packages.all())
         if request.offers:
             try:
                 # Any source of packages that fails may be ours.
@@ -68,12 +81,13 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
                 release.offered = candidate if candidate in release.available else ""
             except FailedPrecondition as error:
                 release.error = str(error)
+        release.available.extend([one.version for one in release.packages if one.version not in release.available])
         yield release
 
     async def BeginUpgrade(self, request: BeginUpgradeRequest, context: Any) -> Upgrade:
         """Raises InvalidArgument, NotFound (no such release), FailedPrecondition; nothing has changed then."""
         version = request.version
-        if not _VERSION.fullmatch(version):
+        if not VERSION.fullmatch(version):
             raise InvalidArgument(f"invalid version {version!r}: a package's version is needed, such as 1.2.0")
         if not self._running:
             raise FailedPrecondition(_BY_HAND)
@@ -83,15 +97,48 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
                 if newest.version == version:
                     return newest
                 raise FailedPrecondition(f"flota {newest.version} is being installed there at the moment")
-            available = await _available()
-            if version not in available:
+            kept = await self._packages.find(version)
+            if kept is None and version not in (available := await _available()):
                 raise NotFound(
                     f"its package sources have no flota {version}: there is {', '.join(available) or 'none'}"
                 )
-            await self._start(version)
+            if kept is not None:
+                # The way back, which no repository may have.
+                await self._packages.get(self._running, await self._own_architecture())
+            await self._start(version, *([str(self._packages.path(kept))] if kept is not None else []))
         return Upgrade(state=Upgrade.STATE_INSTALLING, version=version)
 
-    async def _start(self, version: str) -> None:
+    async def GetPackage(self, request: GetPackageRequest, context: Any) -> AsyncIterator[PackagePart]:
+        """Raises NotFound, FailedPrecondition."""
+        if not self._running:
+            raise FailedPrecondition(_BY_HAND)
+        package = await self._packages.get(request.version, await self._own_architecture())
+        async for part in self._packages.read(package):
+            yield part
+
+    async def PutPackage(self, request_iterator: AsyncIterator[PackagePart], context: Any) -> Package:
+        """Raises InvalidArgument, FailedPrecondition; nothing has changed then."""
+        if not self._running:
+            raise FailedPrecondition(_BY_HAND)
+        package = (await anext(request_iterator, PackagePart())).package
+        if package.architecture != (own := await self._own_architecture()):
+            raise InvalidArgument.of("architecture", package.architecture, f"this node needs a package for {own}")
+        async with self._turn:
+            newest = await asyncio.to_thread(self._newest)
+            if newest is not None and newest.state == Upgrade.STATE_INSTALLING:
+                raise FailedPrecondition(f"flota {newest.version} is being installed there at the moment")
+            await self._packages.receive(package, request_iterator)
+        return package
+
+    async def CopyPackage(self, request: CopyPackageRequest, context: Any) -> Package:
+        """Raises FailedPrecondition."""
+        raise FailedPrecondition("only the leader copies packages between nodes")
+
+    async def _own_architecture(self) -> str:
+        self._architecture = self._architecture or (await _run("dpkg", "--print-architecture")).strip()
+        return self._architecture
+
+    async def _start(self, version: str, *file: str) -> None:
         """Have systemd run the installation, independent of this process."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         for name in ("log", "outcome"):
@@ -102,7 +149,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
         script = str(files("flota.worker") / "upgrade.sh")
         try:
             await _run("systemd-run", "--quiet", "--collect", "--unit=flota-upgrade", "--description=Upgrade of flota",
-                       "/bin/sh", script, str(self._directory), version)  # fmt: skip
+                       "/bin/sh", script, str(self._directory), version, *file)  # fmt: skip
         except FailedPrecondition:
             asked.unlink()
             raise

@@ -148,7 +148,8 @@ async def restore(
         print_object({"NodeID": answer.node_id, "Address": answer.address, "JoinTokens": tokens}, form)
         return
     click.echo(
-        f"Swarm restored: current node ({answer.node_id}) is now its only manager, with {answer.services} services.\n\n"
+        f"Swarm restored: current node ({answer.node_id}) is now its only manager, with {answer.services} "
+        f"service{'s' * (answer.services != 1)}.\n\n"
         f"The {answer.other_nodes} nodes of the backup come back by themselves when this manager has an address that\n"
         "they know. Any other machine joins with:\n\n"
         f"    flota swarm join --token {answer.tokens.worker} {answer.address}\n"

@@ -7,6 +7,7 @@ import click
 from flota.cli.groups import Group, Lazy
 
 _LAZY = {
+    "add": Lazy("flota.cli.commands.node_add", "add", "Install flota on machines over SSH, and make them nodes"),
     "ls": Lazy("flota.cli.commands.node_ls", "ls", "List the nodes of the swarm"),
     "ps": Lazy("flota.cli.commands.node_ps", "ps", "List the tasks on nodes"),
     "inspect": Lazy("flota.cli.commands.node_inspect", "inspect", "Show nodes in detail"),

@@ -8,21 +8,51 @@ import click
 
 from flota.cli import completion
 from flota.cli.batch import remove_each
+from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 from flota.client import lookup
 from flota.client.errors import Missing
 
 
-@click.command(cls=Command, examples=["flota node rm w3", "flota node rm --force w3"])
-@click.option("-f", "--force", is_flag=True, help="Remove the node even if it is up.")
+@click.command(cls=Command, examples=["flota node rm w3", "flota node rm --force w3", "flota node rm --uninstall w3"])
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Remove the node even if it is up; with --uninstall: even if volumes or containers are left on it.",
+)
+@click.option(
+    "--uninstall",
+    is_flag=True,
+    help="First drain the node, have it leave, and remove flota from the machine, over SSH.",
+)
+@click.option(
+    "--ssh",
+    "destination",
+    metavar="[USER@]HOST[:PORT]",
+    default="",
+    help="With --uninstall: the machine (default: as it was added, else root at the node's address).",
+)
 @click.argument("nodes", nargs=-1, required=True, metavar="NODE...", shell_complete=completion.nodes)
 @talks
-async def rm(session: Session, nodes: tuple[str, ...], force: bool) -> None:
-    """Remove nodes that are down; their certificates are refused from then on."""
+async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: bool, destination: str) -> None:
+    """Remove nodes that are down; their certificates are refused from then on.
+
+    With --uninstall the node may be up: its tasks and volumes move to other nodes, and flota's package, images and
+    state are removed from the machine. The data of volumes is never deleted.
+    """
     from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
 
+    if destination and (not uninstall or len(nodes) > 1):
+        raise BadFlag("--ssh goes with --uninstall and one node only")
+
     async def remove(wanted: str) -> None:
+        if uninstall:
+            from flota.cli.provisioning import removing
+
+            await removing.uninstall(session, wanted, destination, force)
+            return
         try:
             found = await lookup.node(session, wanted)
         except Missing:

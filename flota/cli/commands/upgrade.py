@@ -17,8 +17,11 @@ from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
     from flota.cli.upgrade_plan import Picture
+    from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")
+# Below the home directory of a user who is not root.
+_USER_BACKUPS = ".local/state/flota/backups"
 
 
 def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
@@ -34,7 +37,8 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     examples=[
         "flota upgrade --check          # which node runs what, and what would happen",
         "flota upgrade                  # to what the nodes' package sources offer",
-        "flota upgrade --to 0.1.0       # also back to an older release",
+        "flota upgrade --package flota_0.2.1_amd64.deb   # to a file; needs no repository",
+        "flota upgrade --to 0.2.0       # to that version, also back",
     ],
 )
 @click.option(
@@ -50,9 +54,17 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
     help="Release to install (default: the one the package sources offer).",
 )
 @click.option(
+    "--package",
+    "files",
+    multiple=True,
+    metavar="FILE",
+    type=click.Path(path_type=Path),
+    help="Package file to install on all nodes; once for each architecture.",
+)
+@click.option(
     "--backup",
     type=click.Path(dir_okay=False, path_type=Path),
-    help=f"File for the backup that is made first (default: a new file in {_BACKUPS}).",
+    help=f"File for the backup that is made first (default: a new file in {_BACKUPS}, or in ~/{_USER_BACKUPS}).",
 )
 @click.option(
     "--timeout",
@@ -66,28 +78,40 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
 @format_option
 @talks
 async def upgrade(
-    session: Session, check: bool, version: str, backup: Path | None, patience: float, form: str | None
+    session: Session,
+    check: bool,
+    version: str,
+    files: tuple[Path, ...],
+    backup: Path | None,
+    patience: float,
+    form: str | None,
 ) -> None:
     """Upgrade flota on all nodes, one after the other: workers, then managers, the leader last.
 
-    Each node installs the release with apt from its own package sources; containers keep running. The upgrade continues
-    with the next node once this one is Ready, its manager has caught up and all services have their tasks. It stops at
-    the first node where that fails, and says how to go back.
+    Each node installs the release with apt, from the given file or from its own package sources; containers keep
+    running. The upgrade continues with the next node once this one is Ready, its manager has caught up and all services
+    have their tasks. It stops at the first node where that fails, and says how to go back.
     """
     import asyncio
 
     from flota.cli.commands.backup import save
+    from flota.cli.packages import distribute, read_files
     from flota.cli.upgrade_plan import Plan, hindrance, in_order, name_of
     from flota.cli.upgrade_run import RealSwarm, Stopped, carry_out
 
     if form and not check:
         raise BadFlag("--format is for --check only")
+    if files and version:
+        raise BadFlag("--package and --to exclude each other")
+    given = read_files(files)
+    packages = [file.package for file in given.values()]
     swarm = RealSwarm(session)
-    picture = await swarm.survey()
-    target = version or _offered(picture)
+    picture = await swarm.survey(offers=not packages)
+    target = packages[0].version if packages else version or _offered(picture)
     nodes = in_order(picture.nodes)
-    hindrances = {node.id: hindrance(node, picture.releases.get(node.id), target) for node in nodes}
+    hindrances = {node.id: hindrance(node, picture.releases.get(node.id), target, packages) for node in nodes}
     due = [node for node in nodes if not hindrances[node.id] and picture.releases[node.id].running != target]
+    _refuse_other_builds(picture, packages)
     if check:
         _print_check(picture, [node.id for node in due], hindrances, target, form)
         return
@@ -99,14 +123,17 @@ async def upgrade(
     if due:
         file = backup or _new_backup(target)
         await save(session, file)
+        if given:
+            await distribute(session, given, due, picture.releases)
         former = {node.id: picture.releases[node.id].running for node in due}
         try:
             await carry_out(Plan(target, former, patience), swarm)
         except Stopped as stop:
-            click.echo(_way_back(name_of(stop.node), former.get(stop.node.id, ""), file), err=True)
+            release = picture.releases[stop.node.id] if given and stop.node.id in former else None
+            click.echo(_way_back(name_of(stop.node), former.get(stop.node.id, ""), file, target, release), err=True)
             raise
         except asyncio.CancelledError:
-            click.echo("A node that has begun goes on by itself; `flota upgrade` takes up the rest.", err=True)
+            click.echo("A node that has begun goes on by itself; the same command takes up the rest.", err=True)
             raise
     if left:
         raise CommandFailed(f"{len(left)} of {len(nodes)} nodes could not be upgraded to flota {target}")
@@ -121,6 +148,26 @@ def _offered(picture: Picture) -> str:
     if len(versions) > 1:
         raise CommandFailed(f"nodes are offered several releases, {' and '.join(versions)}: choose one with --to")
     return versions[0] if versions else ""
+
+
+def _refuse_other_builds(picture: Picture, packages: Sequence[Package]) -> None:
+    """Nodes are compared by version, so another build of the same version would silently stay uninstalled."""
+    from flota.cli.upgrade_plan import name_of
+    from flota.v1.upgrades_pb2 import NodeRelease
+
+    for given in packages:
+        for node in picture.nodes:
+            release = picture.releases.get(node.id, NodeRelease())
+            if (release.running, release.architecture) != (given.version, given.architecture):
+                continue
+            kept = next((one for one in release.packages if one.version == given.version and not one.repacked), None)
+            advice = f"a new build needs a version of its own (make deb VERSION={given.version}+1)"
+            if kept is None:
+                click.echo(
+                    f"flota: warning: {name_of(node)} runs {given.version} and stays as it is: {advice}", err=True
+                )
+            elif kept.sha256 != given.sha256:
+                raise CommandFailed(f"{name_of(node)} runs flota {given.version} already, from another file: {advice}")
 
 
 def _print_check(
@@ -152,21 +199,26 @@ def _print_check(
 
 def _new_backup(target: str) -> Path:
     """The name of a new backup file. Raises CommandFailed."""
+    folder = _BACKUPS if os.geteuid() == 0 else Path.home() / _USER_BACKUPS
     try:
-        _BACKUPS.mkdir(mode=0o700, parents=True, exist_ok=True)
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
-        raise CommandFailed(f"cannot make {_BACKUPS} for the backup: {error.strerror} (--backup FILE)") from None
-    return _BACKUPS / f"{datetime.now().astimezone():%Y-%m-%d-%H%M%S}-before-{target}"
+        raise CommandFailed(f"cannot make {folder} for the backup: {error.strerror} (--backup FILE)") from None
+    return folder / f"{datetime.now().astimezone():%Y-%m-%d-%H%M%S}-before-{target}"
 
 
-def _way_back(node: str, former: str, backup: Path) -> str:
-    """Instructions for the user after a stopped upgrade."""
+def _way_back(node: str, former: str, backup: Path, target: str, from_file: NodeRelease | None) -> str:
+    """Instructions for the user after a stopped upgrade. `from_file`: the node's release, if it got a package file."""
+    package, again = f"flota={former}", "flota upgrade"
+    if from_file is not None:
+        package = f"/var/lib/flota/upgrade/packages/flota_{former}_{from_file.architecture}.deb"
+        again = f"flota upgrade --to {target}"
     return "\n".join(
         (
             "Nodes whose turn had not come are as they were, and containers run on.",
             f"  Look, on {node}:     journalctl -u flota -u flota-upgrade; cat /var/lib/flota/upgrade/log",
-            "  Go on:            flota upgrade",
-            f"  Go back, on {node}:  apt install --allow-downgrades flota={former}",
+            f"  Go on:            {again}",
+            f"  Go back, on {node}:  apt install --allow-downgrades {package}",
             f"  Go back, all:     flota upgrade --to {former}",
             f"  Backup:           {os.path.abspath(backup)}",
         )

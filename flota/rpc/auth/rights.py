@@ -47,6 +47,7 @@ Control/UpdateNode Control/RemoveNode Control/UpdateCluster Control/GetJoinToken
 NodeDisks/PruneImages NodeDisks/PruneBuildCache
 Backups/SetBackupTarget Backups/RemoveBackupTarget Backups/RemoveBackups Backups/RestoreVolume
 NodeUpgrades/CheckReleases NodeUpgrades/BeginUpgrade
+NodeUpgrades/GetPackage NodeUpgrades/PutPackage NodeUpgrades/CopyPackage
 VolumeMoves/MoveVolume VolumeMoves/CancelVolumeMove
 Users/CertifyUser Users/InviteUser Users/UpdateUser
 Users/CreateUser Users/ListUsers Users/RemoveUser Audit/ListAudit

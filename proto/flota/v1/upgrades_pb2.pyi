@@ -4,7 +4,8 @@ isort:skip_file
 Which release of flota nodes run, what they could get, and how they get it, for `flota upgrade`.
 
 Answered in two places, like Tasks: on a manager for the whole cluster, where the leader asks nodes over calls that
-they opened (NodeCalls); on a node, to managers only, for itself. A node installs through apt, from its own sources.
+they opened (NodeCalls); on a node, to managers only, for itself. A node installs through apt, from a package
+file that it keeps or from its own sources.
 """
 
 from collections import abc as _abc
@@ -62,6 +63,8 @@ class NodeRelease(_message.Message):
     WARNING_FIELD_NUMBER: _builtins.int
     UPGRADE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    PACKAGES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     running: _builtins.str
     """What its daemon was started from; empty = no package, see `error`."""
@@ -71,6 +74,8 @@ class NodeRelease(_message.Message):
     """For people: why `offered` may be old; empty = it is not."""
     error: _builtins.str
     """For people: why it cannot be upgraded, or asked; empty = it can."""
+    architecture: _builtins.str
+    """Debian's name for it: amd64. Empty = its release keeps no packages."""
     @_builtins.property
     def available(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """All that apt could install now, older ones too."""
@@ -78,6 +83,10 @@ class NodeRelease(_message.Message):
     @_builtins.property
     def upgrade(self) -> Global___Upgrade:
         """The newest upgrade that was asked of it; unset = none was."""
+
+    @_builtins.property
+    def packages(self) -> _containers.RepeatedCompositeFieldContainer[Global___Package]:
+        """The package files that it keeps; their versions are in `available`, too."""
 
     def __init__(
         self,
@@ -89,14 +98,131 @@ class NodeRelease(_message.Message):
         warning: _builtins.str = ...,
         upgrade: Global___Upgrade | None = ...,
         error: _builtins.str = ...,
+        architecture: _builtins.str = ...,
+        packages: _abc.Iterable[Global___Package] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["upgrade", b"upgrade"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["available", b"available", "error", b"error", "node_id", b"node_id", "offered", b"offered", "running", b"running", "upgrade", b"upgrade", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "available", b"available", "error", b"error", "node_id", b"node_id", "offered", b"offered", "packages", b"packages", "running", b"running", "upgrade", b"upgrade", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeRelease: _TypeAlias = NodeRelease  # noqa: Y015
+
+@_typing.final
+class Package(_message.Message):
+    """Package describes one file of flota's Debian package."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    VERSION_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    REPACKED_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
+    architecture: _builtins.str
+    size: _builtins.int
+    """Bytes."""
+    sha256: _builtins.str
+    """Hexadecimal."""
+    repacked: _builtins.bool
+    """Made from a machine's installed files: its digest is not that of the file that was installed."""
+    def __init__(
+        self,
+        *,
+        version: _builtins.str = ...,
+        architecture: _builtins.str = ...,
+        size: _builtins.int = ...,
+        sha256: _builtins.str = ...,
+        repacked: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "repacked", b"repacked", "sha256", b"sha256", "size", b"size", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Package: _TypeAlias = Package  # noqa: Y015
+
+@_typing.final
+class PackagePart(_message.Message):
+    """PackagePart is a message of a package's stream: the first describes it, the others have its content."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PACKAGE_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """In the first message of PutPackage: the node that is to keep it."""
+    data: _builtins.bytes
+    @_builtins.property
+    def package(self) -> Global___Package: ...
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        package: Global___Package | None = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["package", b"package"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "node_id", b"node_id", "package", b"package"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PackagePart: _TypeAlias = PackagePart  # noqa: Y015
+
+@_typing.final
+class GetPackageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    version: _builtins.str
+    """The release that it runs, or another that it keeps."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        version: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetPackageRequest: _TypeAlias = GetPackageRequest  # noqa: Y015
+
+@_typing.final
+class CopyPackageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SOURCE_ID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node that is to keep the package."""
+    source_id: _builtins.str
+    """The node that has it."""
+    version: _builtins.str
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        source_id: _builtins.str = ...,
+        version: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "source_id", b"source_id", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyPackageRequest: _TypeAlias = CopyPackageRequest  # noqa: Y015
 
 @_typing.final
 class Upgrade(_message.Message):

@@ -44,6 +44,21 @@ class NodeUpgradesStub:
                 request_serializer=flota_dot_v1_dot_upgrades__pb2.BeginUpgradeRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_upgrades__pb2.Upgrade.FromString,
                 _registered_method=True)
+        self.GetPackage = channel.unary_stream(
+                '/flota.v1.NodeUpgrades/GetPackage',
+                request_serializer=flota_dot_v1_dot_upgrades__pb2.GetPackageRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_upgrades__pb2.PackagePart.FromString,
+                _registered_method=True)
+        self.PutPackage = channel.stream_unary(
+                '/flota.v1.NodeUpgrades/PutPackage',
+                request_serializer=flota_dot_v1_dot_upgrades__pb2.PackagePart.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_upgrades__pb2.Package.FromString,
+                _registered_method=True)
+        self.CopyPackage = channel.unary_unary(
+                '/flota.v1.NodeUpgrades/CopyPackage',
+                request_serializer=flota_dot_v1_dot_upgrades__pb2.CopyPackageRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_upgrades__pb2.Package.FromString,
+                _registered_method=True)
 
 
 class NodeUpgradesServicer:
@@ -63,6 +78,27 @@ class NodeUpgradesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetPackage(self, request, context):
+        """A package of a node, for a machine that is to join.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PutPackage(self, request_iterator, context):
+        """Has a node keep a package; installs nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CopyPackage(self, request, context):
+        """The same with the package of another node. Answered by the leader only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_NodeUpgradesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -75,6 +111,21 @@ def add_NodeUpgradesServicer_to_server(servicer, server):
                     servicer.BeginUpgrade,
                     request_deserializer=flota_dot_v1_dot_upgrades__pb2.BeginUpgradeRequest.FromString,
                     response_serializer=flota_dot_v1_dot_upgrades__pb2.Upgrade.SerializeToString,
+            ),
+            'GetPackage': grpc.unary_stream_rpc_method_handler(
+                    servicer.GetPackage,
+                    request_deserializer=flota_dot_v1_dot_upgrades__pb2.GetPackageRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_upgrades__pb2.PackagePart.SerializeToString,
+            ),
+            'PutPackage': grpc.stream_unary_rpc_method_handler(
+                    servicer.PutPackage,
+                    request_deserializer=flota_dot_v1_dot_upgrades__pb2.PackagePart.FromString,
+                    response_serializer=flota_dot_v1_dot_upgrades__pb2.Package.SerializeToString,
+            ),
+            'CopyPackage': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyPackage,
+                    request_deserializer=flota_dot_v1_dot_upgrades__pb2.CopyPackageRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_upgrades__pb2.Package.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -131,6 +182,87 @@ class NodeUpgrades:
             '/flota.v1.NodeUpgrades/BeginUpgrade',
             flota_dot_v1_dot_upgrades__pb2.BeginUpgradeRequest.SerializeToString,
             flota_dot_v1_dot_upgrades__pb2.Upgrade.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetPackage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/flota.v1.NodeUpgrades/GetPackage',
+            flota_dot_v1_dot_upgrades__pb2.GetPackageRequest.SerializeToString,
+            flota_dot_v1_dot_upgrades__pb2.PackagePart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PutPackage(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/flota.v1.NodeUpgrades/PutPackage',
+            flota_dot_v1_dot_upgrades__pb2.PackagePart.SerializeToString,
+            flota_dot_v1_dot_upgrades__pb2.Package.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CopyPackage(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.NodeUpgrades/CopyPackage',
+            flota_dot_v1_dot_upgrades__pb2.CopyPackageRequest.SerializeToString,
+            flota_dot_v1_dot_upgrades__pb2.Package.FromString,
             options,
             channel_credentials,
             insecure,

@@ -4,7 +4,8 @@ isort:skip_file
 Which release of flota nodes run, what they could get, and how they get it, for `flota upgrade`.
 
 Answered in two places, like Tasks: on a manager for the whole cluster, where the leader asks nodes over calls that
-they opened (NodeCalls); on a node, to managers only, for itself. A node installs through apt, from its own sources.
+they opened (NodeCalls); on a node, to managers only, for itself. A node installs through apt, from a package
+file that it keeps or from its own sources.
 """
 
 from collections import abc as _abc
@@ -39,6 +40,12 @@ class NodeUpgradesStub:
     """One answer per node, as they come."""
     BeginUpgrade: _grpc.UnaryUnaryMultiCallable[_upgrades_pb2.BeginUpgradeRequest, _upgrades_pb2.Upgrade]
     """Returns when the installation has begun. Asked for again while it goes on, it changes nothing."""
+    GetPackage: _grpc.UnaryStreamMultiCallable[_upgrades_pb2.GetPackageRequest, _upgrades_pb2.PackagePart]
+    """A package of a node, for a machine that is to join."""
+    PutPackage: _grpc.StreamUnaryMultiCallable[_upgrades_pb2.PackagePart, _upgrades_pb2.Package]
+    """Has a node keep a package; installs nothing."""
+    CopyPackage: _grpc.UnaryUnaryMultiCallable[_upgrades_pb2.CopyPackageRequest, _upgrades_pb2.Package]
+    """The same with the package of another node. Answered by the leader only."""
 
 @_typing.type_check_only
 class NodeUpgradesAsyncStub(NodeUpgradesStub):
@@ -47,6 +54,12 @@ class NodeUpgradesAsyncStub(NodeUpgradesStub):
     """One answer per node, as they come."""
     BeginUpgrade: _aio.UnaryUnaryMultiCallable[_upgrades_pb2.BeginUpgradeRequest, _upgrades_pb2.Upgrade]  # type: ignore[assignment]
     """Returns when the installation has begun. Asked for again while it goes on, it changes nothing."""
+    GetPackage: _aio.UnaryStreamMultiCallable[_upgrades_pb2.GetPackageRequest, _upgrades_pb2.PackagePart]  # type: ignore[assignment]
+    """A package of a node, for a machine that is to join."""
+    PutPackage: _aio.StreamUnaryMultiCallable[_upgrades_pb2.PackagePart, _upgrades_pb2.Package]  # type: ignore[assignment]
+    """Has a node keep a package; installs nothing."""
+    CopyPackage: _aio.UnaryUnaryMultiCallable[_upgrades_pb2.CopyPackageRequest, _upgrades_pb2.Package]  # type: ignore[assignment]
+    """The same with the package of another node. Answered by the leader only."""
 
 class NodeUpgradesServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -64,5 +77,29 @@ class NodeUpgradesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_upgrades_pb2.Upgrade, _abc.Awaitable[_upgrades_pb2.Upgrade]]:
         """Returns when the installation has begun. Asked for again while it goes on, it changes nothing."""
+
+    @_abc_1.abstractmethod
+    def GetPackage(
+        self,
+        request: _upgrades_pb2.GetPackageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_upgrades_pb2.PackagePart], _abc.AsyncIterator[_upgrades_pb2.PackagePart]]:
+        """A package of a node, for a machine that is to join."""
+
+    @_abc_1.abstractmethod
+    def PutPackage(
+        self,
+        request_iterator: _MaybeAsyncIterator[_upgrades_pb2.PackagePart],
+        context: _ServicerContext,
+    ) -> _typing.Union[_upgrades_pb2.Package, _abc.Awaitable[_upgrades_pb2.Package]]:
+        """Has a node keep a package; installs nothing."""
+
+    @_abc_1.abstractmethod
+    def CopyPackage(
+        self,
+        request: _upgrades_pb2.CopyPackageRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_upgrades_pb2.Package, _abc.Awaitable[_upgrades_pb2.Package]]:
+        """The same with the package of another node. Answered by the leader only."""
 
 def add_NodeUpgradesServicer_to_server(servicer: NodeUpgradesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -42,7 +42,7 @@ from flota.v1 import (
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.local_pb2 import Image, InfoResponse
 from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
-from flota.v1.upgrades_pb2 import NodeRelease, Upgrade
+from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
 from tests.simulation.orchestration.world import Agent as SimulatedAgent
 from tests.simulation.orchestration.world import Faults, World
 from tests.unit.control.cluster import Cluster
@@ -297,13 +297,41 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         self.refusal: FlotaError | None = None
         # Called with each order.
         self.told: Callable[[], None] = lambda: None
+        # By hostname; empty for a release that keeps no packages.
+        self.architectures: dict[str, str] = {}
+        # By node id, and how each got its last one.
+        self.kept: dict[str, list[Package]] = {}
+        self.transfers: list[str] = []
+
+    async def PutPackage(self, request_iterator: Any, context: Any) -> Package:
+        first, *_ = [part async for part in request_iterator]
+        self.kept.setdefault(first.node_id, []).append(first.package)
+        self.transfers.append("put")
+        return first.package
+
+    async def CopyPackage(self, request: Any, context: Any) -> Package:
+        if self.refusal is not None:
+            raise self.refusal
+        self.kept.setdefault(request.node_id, []).append(self.kept[request.source_id][-1])
+        self.transfers.append("copy")
+        return self.kept[request.node_id][-1]
+
+    def GetPackage(self, request: Any, context: Any) -> Any:
+        raise NotImplementedError
 
     async def CheckReleases(self, request: Any, context: Any) -> AsyncIterator[NodeRelease]:
         for node in self._cluster.store.nodes:
             if node.id in request.node_ids or not request.node_ids:
                 running = self.running.get(node.description.hostname, "1.0")
                 available = [self.offered, "1.0"] if self.offered else []
-                yield NodeRelease(node_id=node.id, running=running, offered=self.offered, available=available)
+                yield NodeRelease(
+                    node_id=node.id,
+                    running=running,
+                    offered=self.offered,
+                    available=available,
+                    architecture=self.architectures.get(node.description.hostname, "amd64"),
+                    packages=self.kept.get(node.id),
+                )
 
     async def BeginUpgrade(self, request: Any, context: Any) -> Upgrade:
         self.told()

@@ -10,6 +10,7 @@ from flota.cli.commands import upgrade
 from flota.rpc.errors import FailedPrecondition
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
+from tests.unit.debs import deb
 
 
 @pytest.fixture(autouse=True)
@@ -17,6 +18,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(upgrade_plan, "SETTLED_SECONDS", 0.0)
     monkeypatch.setattr(upgrade_run, "_PAUSE", 0.01)
     monkeypatch.setattr(upgrade, "_BACKUPS", tmp_path / "backups")
+    monkeypatch.setattr(upgrade, "_USER_BACKUPS", tmp_path / "backups")
 
 
 def test_check_says_what_is_due(swarm: Daemon, flota: Flota) -> None:
@@ -79,3 +81,40 @@ def test_nodes_that_cannot_be_upgraded_are_named(swarm: Daemon, flota: Flota) ->
     assert done.err.endswith("2 of 2 nodes could not be upgraded to flota 9\n")
     assert flota("upgrade", "--format", "json").status == 125
     assert "timeout" in flota("upgrade", "--timeout", "soon").err
+
+
+def test_a_file_is_uploaded_once_and_is_on_all_nodes_before_the_first_installs(
+    swarm: Daemon, flota: Flota, tmp_path: Path
+) -> None:
+    for name in ("w1", "w2"):
+        swarm.run(swarm.cluster.add_node(name))
+    file, upgrades = str(deb(tmp_path / "new.deb", "3.0")), swarm.upgrades
+    upgrades.refusal = FailedPrecondition("its disk has 1 MiB free")
+    done = flota("upgrade", "--package", file)
+    assert done.status == 1
+    assert "did not get the package, no node was upgraded: Error response from daemon: its disk has 1 MiB" in done.err
+    assert upgrades.running == {}
+
+    upgrades.refusal = None
+    holders: list[int] = []
+    upgrades.told = lambda: holders.append(len(upgrades.kept))
+    assert flota("upgrade", "--package", file).lines[-1] == "All 3 nodes run flota 3.0."
+    assert (upgrades.transfers, holders) == (["put", "copy", "copy"], [3, 3, 3])
+    assert flota("upgrade", "--package", file).lines == ["All 3 nodes run flota 3.0."]
+    done = flota("upgrade", "--package", str(deb(tmp_path / "rebuilt.deb", "3.0", data=b"other")))
+    assert (done.status, done.out) == (1, "")
+    assert "runs flota 3.0 already, from another file" in done.err
+
+
+def test_nodes_that_cannot_take_the_file_are_named(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+    for name in ("w1", "w2"):
+        swarm.run(swarm.cluster.add_node(name))
+    swarm.upgrades.architectures = {"w1": "arm64", "w2": ""}
+    check = ("upgrade", "--check", "--format", "{{.Due}}", "--package", str(deb(tmp_path / "a.deb", "3.0")))
+    needs, old, gets = flota(*check).lines
+    assert needs.startswith("it needs a package for arm64")
+    assert old.startswith("its flota is too old to take a package file")
+    assert gets == "gets 3.0"
+    assert flota(*check, "--package", str(deb(tmp_path / "b.deb", "3.0", "arm64"))).lines[0] == "gets 3.0"
+    for more in (("--package", str(deb(tmp_path / "c.deb", "4.0", "arm64"))), ("--to", "3.0"), ("--package", "none")):
+        assert flota(*check, *more).status == 125

@@ -8,21 +8,33 @@ from pathlib import Path
 
 import pytest
 
+from flota.base.package_files import describe
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
-from flota.v1.upgrades_pb2 import BeginUpgradeRequest, CheckReleasesRequest, NodeRelease, Upgrade
+from flota.v1.upgrades_pb2 import (
+    BeginUpgradeRequest,
+    CheckReleasesRequest,
+    GetPackageRequest,
+    NodeRelease,
+    Package,
+    PackagePart,
+    Upgrade,
+)
 from flota.worker.calls.upgrades import UpgradeServicer
+from tests.unit.debs import deb
 
 PROGRAMS = {
     "apt-get": """
 case "$1" in
   update) echo "Err: no answer" >&2; exit ${update:-0} ;;
-  install) echo "$@" >> "$HERE/installed"; cat "$HERE/gate"; echo "E: broken"; exit ${install:-0} ;;
+  install) [ "$2" != -qs ] || exit 0
+    echo "$@" >> "$HERE/installed"; cat "$HERE/gate"; echo "E: broken"; exit ${install:-0} ;;
 esac""",
     "apt-cache": """
 case "$1" in
   policy) printf 'flota:\\n  Installed: 1.0\\n  Candidate: 2.0\\n  Version table:\\n' ;;
   madison) printf ' flota | 2.0 | file:/repository stable/main amd64 Packages\\n flota | 1.0 | file:/x stable\\n' ;;
 esac""",
+    "dpkg": "echo amd64",
     "dpkg-query": "printf 1.0",
     "systemd-run": """
 while case "$1" in --*) ;; *) false ;; esac; do shift; done
@@ -126,3 +138,49 @@ async def test_refusals_change_nothing(here: Path) -> None:
     assert "run flota setup" in (await asked(by_hand, offers=True)).error
     with pytest.raises(FailedPrecondition, match="no Debian package"):
         await by_hand.BeginUpgrade(BeginUpgradeRequest(version="2.0"), None)
+
+
+async def put(one: UpgradeServicer, file: Path, data: bytes | None = None) -> Package:
+    content = await asyncio.to_thread(file.read_bytes) if data is None else data
+
+    async def parts():
+        yield PackagePart(package=describe(file))
+        yield PackagePart(data=content)
+
+    return await one.PutPackage(parts(), None)
+
+
+async def test_a_kept_package_is_handed_out_and_installed_without_a_source(here: Path) -> None:
+    one = servicer(here)
+    for number, version in enumerate(("1.0", "3.0", "4.0", "5.0")):
+        await put(one, deb(here / "file", version))
+        os.utime(here / f"upgrade/packages/flota_{version}_amd64.deb", (number, number))
+    # The running release's, and the two that came last.
+    assert list((await asked(one, offers=True)).available) == ["2.0", "1.0", "5.0", "4.0"]
+    first, *rest = [part async for part in one.GetPackage(GetPackageRequest(version="5.0"), None)]
+    assert (first.package, b"".join(part.data for part in rest)) == (
+        describe(here / "file"),
+        (here / "file").read_bytes(),
+    )
+    with pytest.raises(NotFound):
+        await anext(one.GetPackage(GetPackageRequest(version="../3.0"), None))
+    await one.BeginUpgrade(BeginUpgradeRequest(version="5.0"), None)
+    with pytest.raises(FailedPrecondition, match="is being installed"):
+        await put(one, here / "file")
+    assert (await goes_on(here, one, "")).state == Upgrade.STATE_INSTALLED
+    assert (here / "installed").read_text().endswith(f" {here}/upgrade/packages/flota_5.0_amd64.deb\n")
+
+
+async def test_a_package_that_is_not_as_announced_is_not_kept(here: Path) -> None:
+    one, file = servicer(here), deb(here / "file", "3.0", data=b"payload!")
+    whole = file.read_bytes()
+    for data, words in (
+        (whole[:-3], "incomplete"),
+        (whole + b"x", "longer than"),
+        (whole.replace(b"payload!", b"altered!"), "not the announced one"),
+    ):
+        with pytest.raises(InvalidArgument, match=words):
+            await put(one, file, data)
+    with pytest.raises(InvalidArgument, match="needs a package for amd64"):
+        await put(one, deb(here / "arm", "3.0", "arm64"))
+    assert list((here / "upgrade/packages").iterdir()) == []

@@ -1,0 +1,1 @@
+"""Machines over the user's ssh: `flota node add` and `flota node rm --uninstall`."""

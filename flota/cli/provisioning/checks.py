@@ -1,0 +1,99 @@
+"""Whether a machine can become a node, judged by its facts before anything is changed. Pure.
+
+Each function gives sentences with a cause and a remedy; an obstacle stops the command, a warning does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from flota.cli.provisioning.facts import Facts, host_and_port
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeState
+
+# The systems that the package is made for (tools/deb/build).
+_SYSTEMS = ("debian 12", "debian 13", "ubuntu 24.04")
+_ARCHITECTURES = ("amd64", "arm64")
+_MIN_FREE_BYTES = 1 << 30
+# Seconds.
+_MAX_CLOCK_OFFSET, _NOTABLE_CLOCK_OFFSET = 60.0, 2.0
+_MANAGER_PORT = 2377
+_OTHER_PORTS = {
+    ("tcp", 7946): "other nodes cannot fetch its images",
+    ("udp", 4789): "unless that is the kernel's VXLAN, its tasks cannot reach those of other nodes",
+    ("udp", 51820): "encrypted networks need it",
+    ("udp", 51821): "encrypted networks need it",
+    ("udp", 51822): "nodes with public addresses or behind NAT need it",
+    ("tcp", 80): "routes need it",
+    ("tcp", 443): "routes need it",
+}
+
+
+def membership_obstacles(facts: Facts, nodes: Sequence[Node]) -> Iterator[str]:
+    """For a machine that is, or was, in a swarm. `nodes`: those of the swarm that it is to be in."""
+    if not facts.state and facts.has_membership:
+        yield "it is a node of a swarm, but its daemon does not answer: start it there (systemctl start flota)"
+    elif facts.state in ("error", "locked", "pending"):
+        yield f"it is in a swarm, in the state {facts.state}: {facts.error or 'see flota info there'}"
+    elif facts.node_id and all(node.id != facts.node_id for node in nodes):
+        yield "it is a node of another swarm: run flota swarm leave there, which stops its tasks"
+
+
+def installation_obstacles(facts: Facts) -> Iterator[str]:
+    """For a machine that is to get the package."""
+    if facts.system not in _SYSTEMS:
+        yield f"it runs {facts.system_name or 'an unknown system'}: Debian 12, Debian 13 or Ubuntu 24.04 is needed"
+        return
+    if not facts.has_systemd:
+        yield "it does not run systemd, which the package needs"
+    if facts.architecture not in _ARCHITECTURES:
+        yield f"its architecture is {facts.architecture}: {' or '.join(_ARCHITECTURES)} is needed"
+    if facts.free_bytes is not None and facts.free_bytes < _MIN_FREE_BYTES:
+        yield f"its disk has {facts.free_bytes >> 20} MiB free: {_MIN_FREE_BYTES >> 20} MiB are needed"
+
+
+def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -> Iterator[str]:
+    """For a machine that is to enter a swarm with managers at these addresses."""
+    if abs(facts.clock_offset) > _MAX_CLOCK_OFFSET:
+        yield f"{_clock(facts)}, and certificates need the right time: set the wrong one (timedatectl set-ntp true)"
+    if is_manager and ("tcp", _MANAGER_PORT) in facts.listening:
+        yield f"TCP port {_MANAGER_PORT}, which a manager needs, is taken: is it in a Docker swarm? (ss -ltnp)"
+    # A worker follows the leader through any manager; a manager needs each of them.
+    missed = _unreached(facts, managers)
+    if missed and (is_manager or len(missed) == len(managers)):
+        yield (
+            f"it cannot connect to the manager at {', '.join(missed)}: open that TCP port in the firewall; if the "
+            "address is private to another network, see docs/clouds.md"
+        )
+
+
+def warnings(facts: Facts, managers: Sequence[str]) -> Iterator[str]:
+    """What works less well on a machine that enters a swarm."""
+    if _NOTABLE_CLOCK_OFFSET < abs(facts.clock_offset) <= _MAX_CLOCK_OFFSET:
+        yield f"{_clock(facts)} (timedatectl set-ntp true)"
+    for (protocol, port), effect in _OTHER_PORTS.items():
+        if (protocol, port) in facts.listening:
+            yield f"{protocol.upper()} port {port} is taken: {effect}"
+    if missed := _unreached(facts, managers):
+        yield f"it cannot connect to the manager at {', '.join(missed)}"
+
+
+def name_obstacles(facts: Facts, others: Sequence[tuple[str, Facts]], nodes: Sequence[Node]) -> Iterator[str]:
+    """A hostname must name one node. `others`: the machines before it on the command line, with their destinations."""
+    rename = "give it a name of its own (hostnamectl set-hostname NAME)"
+    for destination, other in others:
+        if other.hostname == facts.hostname:
+            yield f"its hostname {facts.hostname} is also that of {destination}: if it is another machine, {rename}"
+    # A node that is down may be this machine's former self: `swarm join` decides that, and says so.
+    names = {node.description.hostname for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
+    if not facts.node_id and facts.hostname in names:
+        yield f"the swarm has a node {facts.hostname} already: {rename}, or remove that node (flota node rm)"
+
+
+def _unreached(facts: Facts, managers: Sequence[str]) -> list[str]:
+    return [address for address in managers if host_and_port(address) not in facts.reaches]
+
+
+def _clock(facts: Facts) -> str:
+    direction = "ahead of" if facts.clock_offset > 0 else "behind"
+    return f"its clock is {abs(facts.clock_offset):.0f} s {direction} this computer's"

@@ -1,0 +1,97 @@
+"""What is known of a machine before anything is changed on it: the output of facts.sh, parsed."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from flota.cli.provisioning.ssh import Machine, MachineFailed
+from flota.v1.address_ranges import Range, collapsed, parsed
+
+
+@dataclass(frozen=True)
+class Facts:
+    """One machine."""
+
+    hostname: str = ""
+    # ID and VERSION_ID of os-release(5): "debian 12".
+    system: str = ""
+    system_name: str = ""
+    has_systemd: bool = False
+    architecture: str = ""
+    # Seconds by which its clock is at least ahead of this computer's; negative: behind.
+    clock_offset: float = 0.0
+    free_bytes: int | None = None
+    listening: frozenset[tuple[str, int]] = frozenset()
+    # The address ranges that it has addresses in or routes to.
+    ranges: Sequence[Range] = ()
+    # The managers whose port it can connect to, as host and port.
+    reaches: frozenset[tuple[str, str]] = frozenset()
+    # The version of its flota package, and the digests of the package files that it keeps.
+    installed: str = ""
+    kept: frozenset[str] = frozenset()
+    # The words of `flota info`; the state is empty if no daemon answers.
+    state: str = ""
+    error: str = ""
+    node_id: str = ""
+    is_manager: bool = False
+    # It has the files of a swarm's member, whether or not a daemon runs.
+    has_membership: bool = False
+
+
+def host_and_port(address: str) -> tuple[str, str]:
+    """The parts of HOST:PORT, an IPv6 address without its brackets."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), port
+
+
+async def gather_facts(machine: Machine, managers: Sequence[str] = ()) -> Facts:
+    """`managers`: the addresses that it is to try. Raises MachineFailed."""
+    before = time.time()
+    clock = await machine.run("date", "+%s")
+    after = time.time()
+    text = await machine.script("facts.sh", *(part for address in managers for part in host_and_port(address)))
+    try:
+        return parse(text, clock_offset(int(clock), before, after))
+    except (ValueError, AttributeError) as error:
+        raise MachineFailed(f"its answers cannot be read ({error}): is it a Linux machine?") from None
+
+
+def clock_offset(theirs: int, before: float, after: float) -> float:
+    """The least offset that explains whole seconds read between two readings of our clock."""
+    return max(theirs - after, 0.0) + min(theirs + 1 - before, 0.0)
+
+
+def parse(text: str, offset: float = 0.0) -> Facts:
+    """Raises ValueError."""
+    said: dict[str, list[str]] = defaultdict(list)
+    for line in text.splitlines():
+        name, _, value = line.partition(" ")
+        said[name].append(value.strip())
+
+    def one(name: str) -> str:
+        return "".join(said[name][:1])
+
+    swarm = json.loads(one("swarm") or "{}")
+    return Facts(
+        hostname=one("hostname"),
+        system=one("system"),
+        system_name=one("system_name"),
+        has_systemd=bool(one("systemd")),
+        architecture=one("architecture"),
+        clock_offset=offset,
+        free_bytes=min((int(free) << 10 for free in said["free"]), default=None),
+        listening=frozenset((line[:3], int(line[4:], 16)) for line in said["listens"]),
+        ranges=collapsed(parsed(said["range"])),
+        reaches=frozenset(line.partition(" ")[::2] for line in said["reaches"]),
+        installed=one("installed"),
+        kept=frozenset(said["kept"]),
+        state=swarm.get("LocalNodeState", ""),
+        error=swarm.get("Error", ""),
+        node_id=swarm.get("NodeID", ""),
+        is_manager=bool(swarm.get("ControlAvailable")),
+        has_membership=bool(one("member")),
+    )

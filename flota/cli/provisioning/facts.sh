@@ -1,0 +1,25 @@
+# facts.sh [HOST PORT]…: prints what `flota node add` checks, as lines of a name and a value. Changes nothing.
+# The arguments are the managers. Needs only what the smallest Debian has.
+say() { sed "s/^/$1 /"; }
+uname -n | say hostname
+[ ! -e /var/lib/flota/node.json ] || echo member yes
+(. /etc/os-release && echo "$ID $VERSION_ID" | say system && echo "$PRETTY_NAME" | say system_name) 2>/dev/null
+[ ! -d /run/systemd/system ] || echo systemd yes
+dpkg --print-architecture 2>/dev/null | say architecture
+dpkg-query --show --showformat='${db:Status-Status} ${Version}\n' flota 2>/dev/null | sed -n 's/^installed /installed /p'
+sha256sum /var/lib/flota/upgrade/packages/*.deb 2>/dev/null | cut -c1-64 | say kept
+df -Pk /usr/lib /var/lib 2>/dev/null | tail -n +2 | while read -r _ _ _ free _; do echo "free $free"; done
+for table in tcp tcp6 udp udp6; do
+  tail -n +2 "/proc/net/$table" 2>/dev/null | while read -r _ local _ state _; do
+    case "$table $state" in tcp*" 0A"|udp*" 07") echo "listens ${table%6} ${local##*:}" ;; esac
+  done
+done
+ip -oneline address 2>/dev/null | while read -r _ _ _ address _; do echo "range $address"; done
+{ ip -oneline -4 route show table all type unicast; ip -oneline -6 route show table all type unicast; } 2>/dev/null \
+  | head -n 20000 | cut -d' ' -f1 | say range
+! command -v flota >/dev/null || timeout 60 flota info --format '{{json .Swarm}}' 2>/dev/null | say swarm
+while [ $# -ge 2 ]; do
+  (timeout 10 bash -c 'exec 3<>"/dev/tcp/$0/$1"' "$1" "$2" 2>/dev/null && echo "reaches $1 $2") &
+  shift 2
+done
+wait

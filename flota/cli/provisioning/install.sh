@@ -1,0 +1,30 @@
+# install.sh FILE SHA256: installs the package that was uploaded as FILE.part, and keeps it as FILE.
+set -u
+fail() { echo "$*" >&2; exit 1; }
+file=$1
+[ "$(sha256sum <"$file.part" | cut -c1-64)" = "$2" ] || { rm -f "$file.part"; fail "the package arrived damaged"; }
+# Under another name until it is installed: the next run takes a kept package for an installed one.
+new=${file%/*}/new.deb
+mv "$file.part" "$new"
+
+# needrestart, which Ubuntu has, would restart other services.
+export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+log=/var/log/flota-install.log
+apt_get() {
+  tries=0
+  # On a fresh machine apt is often at work by itself.
+  until apt-get -o DPkg::Lock::Timeout=300 "$@" >"$log" 2>&1; do
+    grep -q "Could not get lock" "$log" && [ $tries -lt 60 ] || return 1
+    tries=$((tries + 1)); sleep 5
+  done
+}
+had_haproxy=$(command -v haproxy)
+# A source that fails may not be needed.
+apt_get update -q
+apt_get install -qy --no-install-recommends --allow-downgrades --reinstall \
+  -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "$new" \
+  || { rm -f "$new"; fail "apt failed: $(grep -E -m 2 '^E: |Depends: ' "$log" | tr -s ' \n' ' ')(all of it: $log)"; }
+# flota runs HAProxy itself; the unit that came with it has nothing to serve.
+[ -n "$had_haproxy" ] || systemctl disable --quiet --now haproxy.service >>"$log" 2>&1
+flota info >/dev/null 2>>"$log" || fail "flota is installed, but its daemon does not answer: see journalctl -u flota"
+mv "$new" "$file"

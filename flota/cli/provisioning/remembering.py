@@ -1,0 +1,66 @@
+"""Where machines' SSH destinations are remembered: managers in the user's context, every node in a label."""
+
+from __future__ import annotations
+
+import os
+import re
+
+from flota.cli.session import warn
+from flota.client import contexts
+from flota.client.addresses import SSH, machines_of
+from flota.client.errors import Conflict
+from flota.client.session import Session
+
+# For `node rm --uninstall`.
+DESTINATION_LABEL = "flota.ssh"
+
+
+def address(destination: str) -> str:
+    """As -H takes it."""
+    return f"{SSH}{destination}"
+
+
+def name_for(given: str, hostname: str, destination: str) -> str:
+    """The name of a new swarm's context; that of an earlier run may be taken again. Raises InvalidInput, Conflict."""
+    name = given or re.sub(r"[^a-zA-Z0-9_.+-]", "-", hostname)[:63]
+    contexts.check_name(name)
+    if name == contexts.DEFAULT or (name in contexts.names() and destination not in _machines(contexts.load(name))):
+        raise Conflict(f"context {name} exists, for other machines: give --context-name NAME; no machine was changed")
+    return name
+
+
+def begin(name: str, destination: str) -> None:
+    """Make the context if it is new, and use it."""
+    if name not in contexts.names():
+        contexts.save(contexts.Context(name, (address(destination),)))
+    contexts.use(name)
+    for variable in ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS"):
+        if os.environ.get(variable):
+            warn(f"{variable} is set, and outranks the context {name}: unset it")
+
+
+def name_in_use(session: Session) -> str:
+    """The context that the session comes from; empty if from none."""
+    return session.target.context.name if session.target.context is not None else ""
+
+
+def add_manager(name: str, destination: str) -> None:
+    """Add a manager to a context over SSH."""
+    if name in contexts.names() and (machines := _machines(context := contexts.load(name))):
+        _store(context, [*machines, destination])
+
+
+def remove_manager(name: str, destination: str) -> None:
+    """Take a machine out of a context over SSH, unless it is the last."""
+    if name in contexts.names():
+        context = contexts.load(name)
+        if machines := [machine for machine in _machines(context) if machine != destination]:
+            _store(context, machines)
+
+
+def _machines(context: contexts.Context) -> list[str]:
+    return machines_of(",".join(context.hosts)) if context.hosts[0].startswith(SSH) else []
+
+
+def _store(context: contexts.Context, machines: list[str]) -> None:
+    contexts.save(context._replace(hosts=tuple(map(address, dict.fromkeys(machines)))))

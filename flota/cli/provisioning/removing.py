@@ -1,0 +1,131 @@
+"""Takes a machine out of the swarm and flota off the machine: drain, leave, purge, remove the node.
+
+The node is removed last, so the command can be run again after any failure. Volumes are never deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+
+import click
+
+from flota.cli.draining import wait_until_empty
+from flota.cli.failures import CommandFailed
+from flota.cli.provisioning import remembering
+from flota.cli.provisioning.facts import Facts, gather_facts
+from flota.cli.provisioning.ssh import Machine, MachineFailed, connected, destination_of
+from flota.cli.upgrade_plan import absent, is_manager, name_of
+from flota.client import lookup
+from flota.client.addresses import SSH, machines_of
+from flota.client.errors import Unavailable
+from flota.client.nodes import change
+from flota.client.session import Session, connect
+from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
+from flota.v1.objects_pb2 import Node
+from flota.v1.specs_pb2 import NodeSpec
+from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.volume_copies_pb2 import ListHomesRequest
+
+# Seconds: for tasks to stop, for apt, and for an election after a leader has left.
+_LEAVE_TIMEOUT, _PURGE_TIMEOUT, _ELECTION_TIMEOUT, _RETRY_PAUSE = 3600.0, 900.0, 30.0, 0.5
+
+
+async def uninstall(host: Session, wanted: str, destination: str, force: bool) -> None:
+    """`destination`: empty for the one that the node was added with. Raises ClientError, AioRpcError."""
+    node = await lookup.node(host, wanted)
+    name, address = name_of(node), node.status.address
+    default = node.spec.annotations.labels.get(remembering.DESTINATION_LABEL)
+    destination = destination_of(destination or default or f"root@{f'[{address}]' if ':' in address else address}")
+    async with AsyncExitStack() as stack:
+        await _check_managers(host, node)
+        session, used = await _through_another(host, node, stack)
+        machines, unreachable = await stack.enter_async_context(connected([destination]))
+        if unreachable:
+            raise CommandFailed(f"cannot uninstall {name}: {unreachable[0]} (another destination: --ssh USER@HOST)")
+        try:
+            facts = await gather_facts(machines[0])
+            _check_identity(node, facts)
+            if facts.node_id:
+                await _drain(session, node, machines[0], force)
+                click.echo(f"{name}: leaving the swarm")
+                await machines[0].run("flota", "swarm", "leave", limit=_LEAVE_TIMEOUT)
+            click.echo(f"{name}: removing flota")
+            volumes = (await machines[0].script("uninstall.sh", limit=_PURGE_TIMEOUT)).split()
+        except MachineFailed as error:
+            raise CommandFailed(f"cannot uninstall {name}: {destination}: {error}") from None
+        await _remove(session, node)
+    for machine in {destination, used}:
+        remembering.remove_manager(remembering.name_in_use(host), machine)
+    if volumes:
+        host.warn(f"{name} keeps the data of volume {', '.join(volumes)} in /var/lib/flota/volumes")
+
+
+async def _check_managers(session: Session, node: Node) -> None:
+    """Before the drain, what would make `swarm leave` refuse after it."""
+    if is_manager(node):
+        nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+        others = [other for other in nodes if is_manager(other) and other.id != node.id]
+        if not others:
+            raise CommandFailed(f"{name_of(node)} is the only manager: promote another node first")
+        if sum(not absent(other) for other in others) <= len(others) // 2:
+            raise CommandFailed(f"without {name_of(node)} the managers would have no quorum (flota node ls)")
+
+
+async def _through_another(session: Session, node: Node, stack: AsyncExitStack) -> tuple[Session, str]:
+    """A session that outlasts the node, and the context's destination for the node if it had to be avoided."""
+    if (await session.info()).node_id != node.id:
+        return session, ""
+    used = session.tunnel.machine if session.tunnel is not None else ""
+    others = [machine for machine in machines_of(session.host) if machine != used] if used else []
+    if not others:
+        raise CommandFailed(f"this command talks to {name_of(node)} itself: use another manager (-H {SSH}USER@HOST)")
+    return await stack.enter_async_context(connect(remembering.address(",".join(others)))), used
+
+
+def _check_identity(node: Node, facts: Facts) -> None:
+    """The destination may lead to another machine by now."""
+    if facts.has_membership and not facts.node_id:
+        raise MachineFailed("its daemon does not say which node it is: see flota info there")
+    if facts.node_id != node.id and (facts.node_id or facts.hostname != node.description.hostname or not absent(node)):
+        raise MachineFailed(f"that machine ({facts.hostname}) is not this node: give --ssh USER@HOST")
+    if facts.state and not facts.installed:
+        raise MachineFailed("no Debian package installed flota there: flota swarm leave, flota setup --remove")
+
+
+async def _drain(session: Session, node: Node, machine: Machine, force: bool) -> None:
+    def drain(spec: NodeSpec) -> None:
+        spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
+
+    name = name_of(node)
+    if absent(node) and not force:
+        raise CommandFailed(f"{name} cannot be drained, {absent(node)}: --force stops its tasks and goes on")
+    click.echo(f"{name}: draining")
+    await change(session, node.id, drain)
+    if not absent(node):
+        await wait_until_empty(session, node, None)
+    if force:
+        return
+    undo = f"{name} is drained and still a node (flota node update --availability active {name})"
+    homes = (await session.volume_copies.ListHomes(ListHomesRequest())).homes
+    if volumes := sorted(home.name for home in homes if home.node_id == node.id):
+        raise CommandFailed(
+            f"volume {', '.join(volumes)} has not moved: flota volume move or rm, or --force to leave it behind; {undo}"
+        )
+    if running := json.loads(await machine.run("flota", "info", "--format=json"))["ContainersRunning"]:
+        raise CommandFailed(f"containers without a service still run ({running}): stop them, or give --force; {undo}")
+
+
+async def _remove(session: Session, node: Node) -> None:
+    deadline = asyncio.get_running_loop().time() + _ELECTION_TIMEOUT
+    while True:
+        try:
+            with session.typed_errors():
+                # It has left; the managers may not have missed it yet.
+                await session.control.RemoveNode(RemoveNodeRequest(node_id=node.id, force=True))
+            return
+        except Unavailable:
+            if asyncio.get_running_loop().time() > deadline:
+                raise
+            await asyncio.sleep(_RETRY_PAUSE)

@@ -1,0 +1,171 @@
+"""Runs commands as root on a machine, through the user's own ssh with its configuration, agent and known hosts.
+
+All commands share one connection (ControlMaster in ssh_config(5)), so the user answers each question once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import re
+import shlex
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from importlib.resources import files
+from pathlib import Path
+
+from flota.cli.session import warn
+from flota.client.addresses import DEFAULT_HOST, SSH, parts_of
+from flota.client.ssh import ssh_command
+
+# ssh's own exit status, as opposed to the command's.
+_SSH_FAILED = 255
+_TIMEOUT = 120.0
+_OPTIONS = (
+    # The shared connection ends by itself if this command is killed. A machine that installs may answer slowly.
+    "ControlMaster=auto", "ControlPersist=600", "ConnectTimeout=20", "ServerAliveInterval=20",
+    # A user may have configured these for interactive sessions.
+    "ClearAllForwardings=yes", "ForwardAgent=no",
+)  # fmt: skip
+# A login script may print anything before a command's output.
+_MARK = "flota-output-begins"
+
+
+class MachineFailed(Exception):
+    """A step on a machine failed; the message says why, without the machine's name."""
+
+
+def destination_of(text: str) -> str:
+    """[USER@]HOST[:PORT], from that with or without ssh://. Raises InvalidInput."""
+    destination = text.removeprefix(SSH)
+    parts_of(destination)
+    return destination
+
+
+class Machine:
+    """One machine. `open` it before anything else."""
+
+    def __init__(self, destination: str, control_path: Path) -> None:
+        self.destination = destination
+        # The address at which ssh reached it, as the machine sees it.
+        self.address = ""
+        self._options = (*_OPTIONS, f"ControlPath={control_path}")
+        self._sudo: tuple[str, ...] = ()
+        self._password = b""
+        self._warned: set[str] = set()
+
+    @property
+    def needs_password(self) -> bool:
+        """Whether sudo asks for one."""
+        return bool(self._password)
+
+    def warn(self, text: str) -> None:
+        """Print a warning about this machine, once."""
+        if text not in self._warned:
+            self._warned.add(text)
+            warn(f"{self.destination}: {text}")
+
+    async def open(self, interactive: bool) -> None:
+        """Connect, and find the way to root. `interactive`: ssh and sudo may ask the user. Raises MachineFailed."""
+        who = ("sh", "-c", f'echo {_MARK}; id -u; echo "$SSH_CONNECTION"')
+        user, _, connection = (await self._call(who, b"", 600.0, interactive)).partition("\n")
+        self.address = "".join(connection.split()[2:3])
+        if user == "0":
+            return
+        self._sudo = ("sudo", "-n", "--")
+        try:
+            await self.run("true")
+        except MachineFailed as error:
+            if "password" not in str(error) or not interactive:
+                raise MachineFailed(f"the user is not root, and sudo does not work without asking: {error}") from None
+            # Nothing else runs meanwhile, and Ctrl-C must reach the prompt.
+            self._password = getpass.getpass(f"{self.destination}: password for sudo: ").encode() + b"\n"
+            self._sudo = ("sudo", "-k", "-S", "-p", "", "--")
+            await self.run("true")
+
+    async def run(self, *argv: str, given: bytes = b"", limit: float = _TIMEOUT) -> str:
+        """Run a command as root, with `given` as its input; returns its output. Raises MachineFailed."""
+        # Root there may have a context of its own.
+        wrapper = f'export FLOTA_HOST={DEFAULT_HOST}; echo {_MARK}; exec "$@"'
+        command = ("env", "LC_ALL=C", *self._sudo, "sh", "-c", wrapper, "sh", *argv)
+        return await self._call(command, self._password + given, limit, interactive=False)
+
+    async def script(self, name: str, *arguments: str, limit: float = _TIMEOUT) -> str:
+        """The same for a script of this package."""
+        text = (files(__package__) / name).read_bytes()
+        # In braces the shell reads all of it first: a broken connection runs no half of it.
+        return await self.run("sh", "-s", "--", *arguments, given=b"{\n%s\n} </dev/null\n" % text, limit=limit)
+
+    async def _call(self, argv: Sequence[str], given: bytes, limit: float, interactive: bool) -> str:
+        command = ssh_command(self.destination, (*self._options, *(() if interactive else ("BatchMode=yes",))))
+        # Files, not pipes: the shared connection's process may keep them open.
+        with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
+            try:
+                process = await asyncio.create_subprocess_exec(
+                    *command, shlex.join(argv), stdin=asyncio.subprocess.PIPE, stdout=out, stderr=err
+                )
+            except OSError as error:
+                raise MachineFailed(f"cannot run ssh: {error.strerror}") from None
+            try:
+                async with asyncio.timeout(limit):
+                    await process.communicate(given)
+            except TimeoutError:
+                raise MachineFailed(f"no answer within {limit:.0f} s") from None
+            finally:
+                if process.returncode is None:
+                    with suppress(ProcessLookupError):
+                        process.kill()
+                    await process.wait()
+            out.seek(0)
+            err.seek(0)
+            printed, errors = out.read().decode(errors="replace"), err.read().decode(errors="replace")
+        if process.returncode:
+            reason = (errors.strip().splitlines() or [f"exit status {process.returncode}"])[-1].strip()
+            is_ssh = process.returncode == _SSH_FAILED and not reason.startswith("ssh")
+            raise MachineFailed(f"ssh: {reason}" if is_ssh else reason.removeprefix("flota: "))
+        for text in re.findall(r"^Warning: (?!Permanently added)(.*)", errors, re.MULTILINE):
+            self.warn(text)
+        before, mark, after = printed.partition(f"{_MARK}\n")
+        if not mark:
+            raise MachineFailed(f"it does not run commands for this user: {before.strip()[:200]}")
+        return after
+
+    async def close(self) -> None:
+        """End the shared connection, if there is one."""
+        with suppress(OSError):
+            nowhere = asyncio.subprocess.DEVNULL
+            ssh, *rest = ssh_command(self.destination, self._options)
+            process = await asyncio.create_subprocess_exec(
+                ssh, "-O", "exit", *rest, stdin=nowhere, stdout=nowhere, stderr=nowhere
+            )
+            await process.wait()
+
+
+@asynccontextmanager
+async def connected(destinations: Sequence[str]) -> AsyncIterator[tuple[list[Machine], list[str]]]:
+    """The machines that could be opened, and a line for each other one.
+
+    All are tried at once without questions; at a terminal, those that need an answer follow one after the other.
+    """
+    # A socket's path has at most 104 bytes, and a Mac's TMPDIR takes half of that.
+    with tempfile.TemporaryDirectory(prefix="flota-", dir="/tmp") as folder:
+        machines = [Machine(destination, Path(folder, str(n))) for n, destination in enumerate(destinations)]
+
+        async def failure(machine: Machine, interactive: bool) -> str:
+            try:
+                await machine.open(interactive)
+            except MachineFailed as error:
+                return str(error)
+            return ""
+
+        try:
+            failures = list(await asyncio.gather(*(failure(machine, False) for machine in machines)))
+            for number, machine in enumerate(machines):
+                if sys.stdin.isatty() and re.search("Host key|Permission denied|password", failures[number]):
+                    failures[number] = await failure(machine, True)
+            pairs = list(zip(machines, failures, strict=True))
+            yield [one for one, why in pairs if not why], [f"{one.destination}: {why}" for one, why in pairs if why]
+        finally:
+            await asyncio.gather(*(machine.close() for machine in machines))

@@ -1,0 +1,17 @@
+# uninstall.sh: removes flota's package and state from a machine that is in no swarm. Prints the volumes, which stay.
+set -u
+fail() { echo "$*" >&2; exit 1; }
+state=/var/lib/flota
+log=/var/log/flota-install.log
+if dpkg-query --show flota >/dev/null 2>&1; then
+  DEBIAN_FRONTEND=noninteractive apt-get purge -qy -o DPkg::Lock::Timeout=300 flota >"$log" 2>&1 \
+    || fail "apt failed: $(grep -m 1 '^E: ' "$log") (all of it: $log)"
+fi
+[ -d "$state" ] || exit 0
+# rm would go into a mount, and delete somebody else's files.
+mounted=$(grep -o " $(realpath "$state")/[^ ]*" /proc/self/mounts | grep -v "^ $(realpath "$state")/volumes\(/\|$\)" | head -n 1)
+[ -z "$mounted" ] || fail "flota is removed, but its files stay, as$mounted is mounted: unmount it, and run this again"
+find "$state/" -mindepth 1 -maxdepth 1 ! -name volumes -exec rm -rf --one-file-system {} + || exit
+ls "$state/volumes" 2>/dev/null
+rmdir "$state/volumes" "$state" 2>/dev/null
+exit 0

@@ -1,0 +1,143 @@
+"""`flota node add` and `node rm --uninstall` up to their first change. Whole machines: `make vm-test STORY=add`.
+
+The ssh of these tests is a script that answers with prepared facts, and notes every other command.
+"""
+
+import json
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from flota.cli.provisioning.facts import clock_offset
+from flota.client import contexts
+from tests.unit.cli.conftest import Flota
+from tests.unit.cli.daemon import Daemon
+from tests.unit.debs import deb
+
+SSH = """#!/bin/bash
+[ "$1" != -O ] || exit 0
+host=${@: -2:1}
+[ -e "$HERE/$host" ] || { echo "ssh: connect to host $host port 22: No route to host" >&2; exit 255; }
+echo "Welcome"; echo flota-output-begins
+case "${@: -1}" in
+  *"id -u"*) echo 0; echo "192.0.2.9 1 192.0.2.1 22" ;;
+  *"date +%s") sed -n 's/^time //p' "$HERE/$host" ;;
+  *"sh -s --"*) grep -q facts.sh && cat "$HERE/$host" || { echo "$host" >>"$HERE/changed"; exit 1; } ;;
+  *) echo "$host" >>"$HERE/changed"; echo "no space left on device" >&2; exit 1 ;;
+esac
+"""
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / "ssh").write_text(SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("HERE", str(tmp_path))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+
+    def make(host: str, **changed: str) -> str:
+        facts = {
+            "time": str(int(time.time())), "hostname": host, "system": "debian 12", "system_name": "Debian 12",
+            "systemd": "yes", "architecture": "amd64", "free": "9000000",
+        }  # fmt: skip
+        (tmp_path / host).write_text("".join(f"{name} {value}\n" for name, value in (facts | changed).items()))
+        return f"root@{host}"
+
+    return make
+
+
+def member(node_id: str, state: str = "active") -> dict[str, str]:
+    return {"member": "yes", "swarm": json.dumps({"LocalNodeState": state, "NodeID": node_id})}
+
+
+def test_one_obstacle_keeps_all_machines_unchanged(machine, flota: Flota, tmp_path: Path) -> None:
+    cases = {
+        machine("a", system="fedora 42", system_name="Fedora 42"): "it runs Fedora 42: Debian 12,",
+        machine("b", architecture="riscv64"): "its architecture is riscv64",
+        machine("c", architecture="arm64"): "it needs flota's package for arm64",
+        machine("d", time=str(int(time.time()) + 3600)): "its clock is 3",
+        machine("e", listens="tcp 0949"): "TCP port 2377, which a manager needs, is taken",
+        machine("f", free="1024"): "its disk has 1 MiB free",
+        machine("g", hostname="good"): "its hostname good is also that of root@good",
+        machine("h", **member("elsewhere")): "it is a node of another swarm",
+        machine("i", **member("locked", "locked")): "it is in a swarm, in the state locked",
+        machine("j", member="yes"): "it is a node of a swarm, but its daemon does not answer",
+        machine("k", systemd=""): "it does not run systemd",
+    }
+    done = flota(
+        "node", "add", "--init", "--manager", "--package", str(deb(tmp_path / "f.deb", "1")), machine("good"), *cases
+    )
+    *obstacles, last = [line for line in done.err.splitlines() if line.startswith("flota: ")]
+    assert (done.status, last) == (1, "flota: no machine was changed")
+    for line, (destination, words) in zip(obstacles, cases.items(), strict=True):
+        assert line.startswith(f"flota: {destination}: {words}")
+    assert not (tmp_path / "changed").exists()
+    assert contexts.names() == []
+
+
+def test_a_failed_installation_begins_no_swarm(machine, flota: Flota, tmp_path: Path) -> None:
+    add = ("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), machine("a", listens="tcp 0050"))
+    done = flota(*add, "root@off")
+    assert done.err.splitlines()[0] == "flota: root@off: ssh: connect to host off port 22: No route to host"
+    assert not (tmp_path / "changed").exists()
+    done = flota(*add)
+    assert "Warning: root@a: TCP port 80 is taken: routes need it" in done.err
+    assert (done.status, done.err.splitlines()[-1]) == (1, "flota: root@a: no space left on device")
+    assert contexts.names() == []
+    contexts.save(contexts.Context("a", ("ssh://root@production",)))
+    assert "context a exists, for other machines" in flota(*add).err
+
+
+def test_a_name_of_the_swarm_and_a_closed_port_are_obstacles(
+    swarm: Daemon, machine, flota: Flota, tmp_path: Path
+) -> None:
+    file = str(deb(tmp_path / "f.deb", "1"))
+    done = flota("node", "add", "--package", file, machine("a", hostname="m1"), machine("b"))
+    assert "root@a: the swarm has a node m1 already" in done.err
+    assert "root@b: it cannot connect to the manager at 10.0.0.1:2377" in done.err
+    assert not (tmp_path / "changed").exists()
+
+
+def test_a_colliding_subnet_is_named_before_the_installation(
+    swarm: Daemon, machine, flota: Flota, tmp_path: Path
+) -> None:
+    assert flota("network", "create", "--subnet", "10.77.0.0/24", "back").status == 0
+    colliding = machine("a", reaches="10.0.0.1 2377", range="10.77.0.9/16")
+    done = flota("node", "add", "--package", str(deb(tmp_path / "f.deb", "1")), colliding)
+    assert "Warning: root@a: subnet 10.77.0.0/24 of network back collides with 10.77.0.0/16" in done.err
+
+
+def test_uninstall_touches_only_the_machine_that_is_the_node(
+    swarm: Daemon, machine, flota: Flota, tmp_path: Path
+) -> None:
+    swarm.run(swarm.cluster.add_node("w1"))
+    for facts in (member("another"), {}, {"hostname": "w1"}):
+        done = flota("node", "rm", "--uninstall", "--force", "--ssh", machine("a", **facts), "w1")
+        assert done.status == 1
+        assert "is not this node" in done.err
+    assert "m1 is the only manager" in flota("node", "rm", "--uninstall", "--ssh", "root@a", "m1").err
+    assert flota("node", "ls", "--format", "{{.Availability}}").lines == ["Active", "Active"]
+    assert not (tmp_path / "changed").exists()
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["add", "--", "-oProxyCommand=x"],
+        ["add", "root@a:99999"],
+        ["add", "--advertise-addr", "192.0.2.1", "a", "b"],
+        ["add", "--context-name", "x", "a"],
+        ["add", "--init", "--default-addr-pool", "10.0.0.1/8", "a"],
+        ["rm", "--ssh", "a", "w1"],
+    ],
+)
+def test_bad_input(machine, flota: Flota, words: list[str]) -> None:
+    done = flota("node", *words)
+    assert (done.status, len(done.err.splitlines())) == (125, 1)
+
+
+def test_a_slow_connection_is_no_clock_offset() -> None:
+    assert [clock_offset(theirs, 100.5, 130.0) for theirs in (100, 130, 200, 39)] == [0, 0, 70, -60.5]

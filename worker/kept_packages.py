@@ -1,0 +1,117 @@
+"""The packages of flota that this node keeps: to install, to go back to, and to give to other machines.
+
+    STATE/upgrade/packages/flota_VERSION_ARCHITECTURE.deb
+
+`flota node add` leaves its file here, too. A node that was installed by apt makes its release's package from the
+installed files when it is first asked for it.
+"""
+
+import asyncio
+import os
+import shutil
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+from flota.base.package_files import CHUNK_SIZE, MAX_SIZE, BadPackage, describe, file_name, pack_installed
+from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from flota.v1.upgrades_pb2 import Package, PackagePart
+
+# Beside the package of the running release.
+_MAX_OTHERS = 2
+# Room for the installation, in sizes of the file: it is unpacked beside the running release.
+_ROOM_FACTOR = 8
+
+
+class KeptPackages:
+    """One per worker."""
+
+    def __init__(self, directory: Path, running: str) -> None:
+        self._directory = directory
+        self._running = running
+        self._packing = asyncio.Lock()
+        # By name, size and time of change: hashing a file takes a moment.
+        self._described: dict[tuple[str, int, int], Package] = {}
+
+    def path(self, package: Package) -> Path:
+        """Where the package is, if it is kept."""
+        return self._directory / file_name(package)
+
+    async def all(self) -> list[Package]:
+        """The kept packages, the one that arrived last first; damaged files are left out."""
+        return await asyncio.to_thread(self._read_all)
+
+    def _read_all(self) -> list[Package]:
+        known, found = self._described, {}
+        for file in self._directory.glob("flota_*.deb"):
+            with suppress(OSError, BadPackage):
+                stat = file.stat()
+                key = (file.name, stat.st_size, stat.st_mtime_ns)
+                package = known.get(key) or describe(file)
+                if file_name(package) == file.name:
+                    found[key] = package
+        self._described = found
+        return [found[key] for key in sorted(found, key=lambda key: -key[2])]
+
+    async def find(self, version: str) -> Package | None:
+        """The kept package of that version."""
+        return next((package for package in await self.all() if package.version == version), None)
+
+    async def get(self, version: str, architecture: str) -> Package:
+        """The same, made if it is the running release's. Raises NotFound, FailedPrecondition."""
+        async with self._packing:
+            if version == self._running and await self.find(version) is None:
+                target = self.path(Package(version=version, architecture=architecture))
+                try:
+                    self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    await asyncio.to_thread(pack_installed, version, target)
+                except (BadPackage, OSError) as error:
+                    raise FailedPrecondition(f"cannot make the package of flota {version}: {error}") from None
+        if (package := await self.find(version)) is None:
+            raise NotFound(f"it keeps no package of flota {version}")
+        return package
+
+    async def read(self, package: Package) -> AsyncIterator[PackagePart]:
+        """The package's description, then its content."""
+        with self.path(package).open("rb") as file:
+            yield PackagePart(package=package)
+            while data := await asyncio.to_thread(file.read, CHUNK_SIZE):
+                yield PackagePart(data=data)
+
+    async def receive(self, announced: Package, parts: AsyncIterator[PackagePart]) -> None:
+        """Keep a package if it arrives as announced. Raises InvalidArgument, FailedPrecondition; nothing stays then."""
+        if not 0 < announced.size <= MAX_SIZE:
+            raise InvalidArgument.of("package size", announced.size, f"1 to {MAX_SIZE} bytes are allowed")
+        try:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            free, needed = shutil.disk_usage(self._directory).free, _ROOM_FACTOR * announced.size
+            if free < needed:
+                raise FailedPrecondition(f"its disk has {free >> 20} MiB free, the package needs {needed >> 20} MiB")
+            with tempfile.TemporaryDirectory(dir=self._directory, prefix=".") as scratch:
+                draft = Path(scratch, "draft")
+                await _write(draft, parts, announced.size)
+                if await asyncio.to_thread(describe, draft) != announced:
+                    raise InvalidArgument("the package that arrived is not the announced one: send it again")
+                await asyncio.to_thread(draft.replace, self.path(announced))
+            for old in [package for package in await self.all() if package.version != self._running][_MAX_OTHERS:]:
+                self.path(old).unlink(missing_ok=True)
+        except BadPackage as error:
+            raise InvalidArgument(f"invalid package: {error}") from None
+        except OSError as error:
+            raise FailedPrecondition(f"cannot write the package to {self._directory}: {error.strerror}") from None
+
+    def remove_drafts(self) -> None:
+        """Remove what a killed worker left half written."""
+        for scratch in self._directory.glob(".*"):
+            shutil.rmtree(scratch, ignore_errors=True)
+
+
+async def _write(path: Path, parts: AsyncIterator[PackagePart], size: int) -> None:
+    with path.open("wb") as file:
+        async for part in parts:
+            if file.tell() + len(part.data) > size:
+                raise InvalidArgument(f"the package is longer than the announced {size} bytes")
+            await asyncio.to_thread(file.write, part.data)
+        file.flush()
+        await asyncio.to_thread(os.fsync, file.fileno())
