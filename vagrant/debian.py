@@ -18,14 +18,14 @@ ROOT = Path(__file__).resolve().parents[1]
 CACHE = ROOT / ".cache/vm"
 CACHE.mkdir(parents=True, exist_ok=True)
 # Packages installed before flota, with those that flota needs, so that its installation needs no network.
-BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget")
+BASE = ("systemd", "systemd-sysv", "dbus", "ca-certificates", "procps", "kmod", "python3", "runc", "wget", "haproxy",
+        "openssh-server", "sudo")  # fmt: skip
 # Number of cached packages, for the latest versions of the sources.
 KEPT = 6
 # The releases from which machines are upgraded: pip installed the first, the second came as a package.
 FIRST, SECOND = "a050446", "8374647"
-# Sources of flota's package.
-PACKED = ("pyproject.toml", "uv.lock", "LICENSE", "README.md", "tools/deb",
-          "flota", "proto", "manager", "worker", "overlay", "stacks")  # fmt: skip
+# The version to which machines are upgraded.
+NEXT = "0.2.0+next"
 
 
 class Wrong(Exception):
@@ -99,12 +99,7 @@ def debian_tree(name: str, more: Iterable[str] = (), suite: str = "bookworm") ->
 
 def package(version: str = "") -> Path:
     """flota's package from these sources, made once for each state of them; `version` if not the released one."""
-    digest = hashlib.sha256(version.encode())
-    for part in PACKED:
-        for file in sorted([*(ROOT / part).rglob("*"), ROOT / part]):
-            if file.is_file() and "__pycache__" not in file.parts:
-                digest.update(str(file.relative_to(ROOT)).encode() + file.read_bytes())
-    folder = CACHE / "packages" / digest.hexdigest()[:16]
+    folder = CACHE / "packages" / (run(str(ROOT / "tools/deb/build"), "--digest").strip() + version)
     if not folder.exists():
         with tempfile.TemporaryDirectory(dir=CACHE) as scratch:
             run(str(ROOT / "tools/deb/build"), "--into", scratch, *(["--version", version] if version else []))

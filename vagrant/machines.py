@@ -31,6 +31,11 @@ IMAGE = (
     "mkdir -p /tmp/root/bin && cp /bin/busybox /tmp/root/bin && ln -sf busybox /tmp/root/bin/sh && "
     "ln -sf busybox /tmp/root/bin/sleep && tar -C /tmp/root -cf - . | {} image import - busybox:latest"
 )
+SERVICE = (
+    "flota service create --quiet --name web --replicas 2 --update-order start-first -p 8080:80 "
+    "busybox:latest busybox httpd -f -p 80 -h /bin"
+)
+NODES = "flota node ls --format '{{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}}'"
 # Requests each address in turn until standard input ends; then prints the number of requests, and the errors.
 REQUESTS = """
 import itertools, select, sys, time, urllib.request
@@ -251,7 +256,8 @@ class Machines:
             stack.enter_context(_alone())
             self.where = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=CACHE)))
             stack.enter_context(_bridge())
-            self.publish(*self._packages)
+            if self._packages:
+                self.publish(*self._packages)
             stack.enter_context(self.client.present(self.where / "repository"))
             self._stack = stack.pop_all()
         return self
@@ -334,11 +340,11 @@ class Typing:
         # Totals since the last reset.
         self.lines, self.seconds = 0, 0.0
 
-    def __call__(self, machine: Machine, line: str) -> str:
-        self.say(f"{machine.name}# {line}")
+    def __call__(self, machine: Machine, line: str, user: str = "") -> str:
+        self.say(f"{machine.name}{'$' if user else '#'} {line}")
         start = time.monotonic()
         try:
-            printed = machine.inside("sh", "-c", line)
+            printed = machine.inside(*(("su", "-", user) if user else ("sh",)), "-c", line)
         except Wrong as wrong:
             raise Wrong(f"{wrong}\n{machine.journal()}") from None
         took = time.monotonic() - start
@@ -353,6 +359,11 @@ class Typing:
     def until(self, what: str, check: Callable[[], bool], limit: float) -> None:
         """Wait, and record how long it took. Raises Wrong."""
         self.say(f"  {what} after {wait(what, check, limit):.1f} s")
+
+
+def asked(*machines: Machine) -> list[str]:
+    """Where the service answers."""
+    return [f"http://{machine.address}:8080/busybox" for machine in machines]
 
 
 def runs(machine: Machine, service: str, replicas: str) -> None:

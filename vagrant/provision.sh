@@ -8,20 +8,22 @@
 #                                                     … and join one (the token says as what)
 #   --tokens DIRECTORY   with --init: write worker and manager tokens there; with --join: read them from there
 #                        (--role worker|manager says which)
-#   --deb FILE           the package; default: the newest in build/ of these sources, which is made when there is none
+#   --deb FILE           the package; default: that of these sources as they are now, made in build/ if it is not there
+#   --build              only make that package, and print its path
 #   --files              put everything in its place and start nothing: for making a machine's image, in its chroot
 #
-# Needs root.
+# Needs root. From another computer, `flota node add` does the same for several machines (swarm.sh).
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 source=$(dirname "$here")
 say() { printf '· %s\n' "$*"; }
 fail() { printf 'provision: %s\n' "$*" >&2; exit 1; }
 
-init="" join="" token="" tokens="" role=worker advertise="" deb="" files=""
+init="" join="" token="" tokens="" role=worker advertise="" deb="" files="" build=""
 while [ $# -gt 0 ]; do
   case "$1" in
     --init) init=yes; shift ;;
+    --build) build=yes; shift ;;
     --files) files=yes; shift ;;
     --join|--token|--tokens|--role|--advertise-addr|--deb)
       [ $# -ge 2 ] || fail "$1 needs a value"
@@ -37,19 +39,18 @@ done
 [ -z "$init" ] || [ -z "$join" ] || fail "--init and --join exclude each other"
 case "$role" in worker|manager) ;; *) fail "invalid --role $role: worker or manager" ;; esac
 
-export DEBIAN_FRONTEND=noninteractive
+export DEBIAN_FRONTEND=noninteractive FLOTA_HOST=unix:///run/flota/flota.sock
 install_packages() { # PACKAGE…
   apt-get install -qy --no-install-recommends --allow-downgrades "$@" >/dev/null 2>&1 \
     || { apt-get update -q && apt-get install -qy --no-install-recommends --allow-downgrades "$@"; } >/dev/null
 }
-[ -n "$deb" ] || deb=$(find "$source/build" -maxdepth 1 -name 'flota_*.deb' -printf '%T@ %p\n' 2>/dev/null | sort -n | tail -n 1 | cut -d' ' -f2-)
 if [ -z "$deb" ]; then
-  say "making flota's package"
+  say "making flota's package" >&2
   install_packages python3-venv binutils
   "$source/tools/setup/uv.sh" >/dev/null
-  "$source/tools/deb/build" >/dev/null
-  deb=$(find "$source/build" -maxdepth 1 -name 'flota_*.deb')
+  deb=$("$source/tools/deb/build" --of-sources)
 fi
+[ -z "$build" ] || { echo "$deb"; exit; }
 [ -f "$deb" ] || fail "--deb $deb: there is no such file"
 
 # Two packages of one version may differ: what is installed is known by what it was made from.

@@ -1,0 +1,31 @@
+#!/usr/bin/env bash
+# swarm.sh KEY "MANAGER…" "WORKER…" [DEB]: run as root on the first manager, makes the machines (USER@HOST) a swarm that
+# runs these sources, or the package DEB. Run it again at any time: it upgrades, and adds what is missing.
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+read -ra managers <<<"$2"
+read -ra workers <<<"${3:-}"
+deb=${4:-$("$here/provision.sh" --build)}
+
+install -d -m 700 /root/.ssh
+install -m 600 "$1" /root/.ssh/nodes-key
+# Machines that were made again have new host keys.
+rm -f /root/.ssh/nodes-hosts
+cat >/etc/ssh/ssh_config.d/flota-nodes.conf <<CONFIG
+Host $(printf '%s\n' "${managers[@]}" "${workers[@]}" | sed 's/.*@//' | xargs)
+  IdentityFile /root/.ssh/nodes-key
+  UserKnownHostsFile /root/.ssh/nodes-hosts
+  StrictHostKeyChecking accept-new
+CONFIG
+
+if [ -e /var/lib/flota/node.json ]; then
+  flota upgrade --package "$deb"
+else
+  # For the command itself.
+  "$here/provision.sh" --deb "$deb"
+fi
+flota node add --init --manager "${managers[@]}"
+[ ${#workers[@]} = 0 ] || flota node add "${workers[@]}"
+# This machine is a manager: its commands need no SSH.
+flota context use default >/dev/null
+flota node ls

@@ -1,0 +1,73 @@
+"""The story of vm-test that runs docs/tutorial.md as it is written.
+
+Blocks marked `sh` are run line by line; a line that ends with `# prints: TEXT` must print that. A block that follows a
+file's name is that file. No registry is in reach, so the tutorial's image is made of Debian's PostgreSQL and busybox.
+"""
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from adding import expect, laptop_with_key, with_user
+from debian import ROOT, debian_tree, run
+from machines import Machine, Machines, Typing
+
+# What the tutorial needs of the official image's entrypoint.
+ENTRYPOINT = """
+export PGDATA=/var/lib/postgresql/data
+[ -e $PGDATA/PG_VERSION ] || { initdb --no-locale --no-sync --pwfile=$POSTGRES_PASSWORD_FILE || exit
+  echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf; }
+exec postgres -c 'listen_addresses=*' -c jit=off
+"""
+DOCKERFILE = """
+FROM storm/postgres
+USER 0
+RUN mkdir -p -m 700 /var/lib/postgresql/data && chown 999:999 /var/lib/postgresql/data
+COPY entrypoint /
+USER 999
+STOPSIGNAL SIGINT
+ENTRYPOINT ["sh", "/entrypoint"]
+"""
+
+
+def steps(text: str) -> Iterator[tuple[str, str]]:
+    """A file's name and its content, or "" and a command line."""
+    for name, language, block in re.findall(r"^(?:`(\S+)`:\n)?```(\w*)\n(.*?)^```", text, re.DOTALL | re.MULTILINE):
+        if name:
+            yield name, block
+        elif language == "sh":
+            yield from (("", line) for line in block.splitlines())
+
+
+def write(machine: Machine, path: str, text: str) -> None:
+    """A file in the machine."""
+    machine.inside("sh", "-c", 'mkdir -p "${0%/*}" && printf %s "$1" >"$0"', path, text)
+
+
+def tutorial(typed: Typing, machines: Machines) -> None:
+    """Every command of the tutorial, by a user of a laptop."""
+    ask = "from tests.storm.image import archive; print(archive())"
+    images = Path(run("env", "-C", str(ROOT), str(ROOT / ".venv/bin/python"), "-c", ask).split()[-1])
+    laptop, key = laptop_with_key(machines)
+    all_ = [machines.boot(name, debian_tree("bookworm"), {images: "/images.tar"}) for name in ("m1", "m2", "m3")]
+    for machine in all_:
+        with_user(machine, key)
+        laptop.inside("sh", "-c", f"echo {machine.address} {machine.name}.example.com >>/etc/hosts")
+    typed.say("\n# docs/tutorial.md")
+    variables = ""
+    for name, text in steps((ROOT / "docs/tutorial.md").read_text()):
+        if name == "compose.yml":
+            write(all_[0], "/tmp/image/entrypoint", ENTRYPOINT)
+            write(all_[0], "/tmp/image/Dockerfile", DOCKERFILE)
+            all_[0].inside("flota", "image", "load", "-i", "/images.tar")
+            all_[0].inside("flota", "image", "build", "-t", re.findall(r"image: (\S+)", text)[0], "/tmp/image")
+        if name:
+            write(laptop, f"/home/ann/{name}", text)
+            continue
+        line, _, wanted = text.partition("# prints: ")
+        # Each line has a shell of its own.
+        if assigned := re.match(r"(\w+)=", line):
+            value = typed(laptop, f"{line}; echo ${assigned[1]}", user="ann").strip()
+            variables += f"{assigned[1]}={value}; "
+        else:
+            expect(typed(laptop, (variables if "$" in line else "") + line.strip(), user="ann"), wanted)
