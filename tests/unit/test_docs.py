@@ -24,6 +24,8 @@ every_document = pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path:
 def test_files_that_are_named_are_there(document: Path) -> None:
     """`a/b.py` may be short for any path that ends so."""
     named = re.findall(r"`([\w./-]+\.(?:py|proto|sh))`", document.read_text())
+    # The tutorial's reader writes files of their own, each introduced by its name.
+    named = set(named) - set(re.findall(r"^`(\S+)`:\n```", document.read_text(), re.MULTILINE))
     assert [name for name in named if not any(path.endswith(f"/{name}") for path in SOURCES)] == []
 
 
@@ -75,3 +77,27 @@ def unknown(words: list[str]) -> str:
 @every_document
 def test_commands_have_the_flags_that_are_shown(document: Path) -> None:
     assert [missing for line in command_lines(document.read_text()) if (missing := unknown(line.split()))] == []
+
+
+FOR_DEVELOPERS = {"benchmarks.md", "rooms.md", "testing.md", "walk.md"}
+USERS_PAGES = [
+    ROOT / "README.md",
+    *(page for page in sorted((ROOT / "docs").glob("*.md")) if page.name not in FOR_DEVELOPERS),
+    *sorted((ROOT / "docs/reference").glob("*.md")),
+]
+HISTORY = re.compile(
+    r"\btests/|\btest_\w+|\ba050446|\b8374647|\bcommit `?[0-9a-f]{7}|(?<![\d.])0\.1\.0(?!\.?\d)"
+    r"|\b(?:earlier|older) (?:release|flota|manager|worker|node)|feature level",
+    re.IGNORECASE,
+)
+
+
+@pytest.mark.parametrize("page", USERS_PAGES, ids=lambda path: path.name)
+def test_users_pages_name_no_tests_commits_or_earlier_releases(page: Path) -> None:
+    """Tests belong in docs/testing.md, history in CHANGELOG.md."""
+    assert HISTORY.findall(" ".join(page.read_text().split())) == []
+
+
+@pytest.mark.parametrize("page", USERS_PAGES[1:], ids=lambda path: path.name)
+def test_the_readme_links_every_users_page(page: Path) -> None:
+    assert f"({page.relative_to(ROOT)})" in (ROOT / "README.md").read_text()
