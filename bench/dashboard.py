@@ -12,8 +12,9 @@ import time
 
 from flota.dashboard import overview
 from flota.dashboard.cluster import Tables
-from flota.dashboard.pages import environment, parts_of, read_assets
+from flota.dashboard.pages import environment, parts_of
 from flota.dashboard.pictures import Pictures, summarize
+from flota.dashboard.rights import Rights
 from flota.v1.enums import settle_enums
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -54,7 +55,7 @@ def main() -> None:
     flags = parser.parse_args()
     settle_enums()
     tables, pictures = cluster(flags.nodes, flags.tasks), Pictures()
-    template = environment(read_assets()).get_template("overview.html")
+    template = environment().get_template("overview.html")
 
     def page() -> tuple[float, str]:
         begun = time.perf_counter()
@@ -63,7 +64,7 @@ def main() -> None:
         text = template.render(
             summary=summarize(services, nodes), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.is_small(nodes), bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
-            heard=0, missing=[], known=True, whole=False, live=True,
+            heard=0, missing=[], known=True, whole=False, live=True, storage=[], own=[], may=Rights(),
         )  # fmt: skip
         return time.perf_counter() - begun, text
 

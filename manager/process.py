@@ -17,6 +17,7 @@ import structlog
 
 from flota.base.background import TaskGroup
 from flota.manager.access.audit import Audit
+from flota.manager.access.sessions import Sessions
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
 from flota.manager.autolock import Autolock, ManagerHere
@@ -84,6 +85,7 @@ from flota.v1 import (
     local_pb2_grpc,
     logs_pb2_grpc,
     raft_pb2_grpc,
+    sessions_pb2_grpc,
     tasks_pb2_grpc,
     upgrades_pb2_grpc,
     users_pb2_grpc,
@@ -261,6 +263,7 @@ class Manager:
         backups_pb2_grpc.add_BackupsServicer_to_server(BackupCalls(self._backups, self._operations), server)
         users = Users(self.store, note=self._audit.note, managers=lambda: (one.address for one in self._members()))
         users_pb2_grpc.add_UsersServicer_to_server(users, server)
+        sessions_pb2_grpc.add_SessionsServicer_to_server(Sessions(self.store, note=self._audit.note), server)
         disks_pb2_grpc.add_NodeDisksServicer_to_server(DiskCalls(self._node_calls), server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(VolumeCalls(self.store, self._node_calls), server)
         add_VolumeMovesServicer_to_server(VolumeMoves(self._operations, self._moves), server)

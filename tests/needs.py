@@ -17,6 +17,7 @@ TOOLS: dict[str, Path | str] = {
     "bash": "bash",
     "buildx": CACHE / "buildx/bin/docker-buildx",
     "caddy": CACHE / "caddy/caddy",
+    "canaille": CACHE / "canaille/bin/canaille",
     "chromium": "chromium",
     "compose-1": "docker-compose",
     "compose-newest": CACHE / "compose/bin/docker-compose",

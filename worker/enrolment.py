@@ -79,13 +79,17 @@ class Enrolment:
         self._logs = LogPublisher(logs, self._access_logs)
         self._gauge = Gauge(state, lambda: tasks.running)
         self._gauge.look()
+        managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._door = Door(
             run / "door",
             network,
             lambda: self.description.refresh_soon(),
             state / "door",
             config.node_id or self.identity.node_id,
+            self.identity.directory,
+            managers.known,
         )
+        self.traffic = self._door.traffic
         self._door.on_logs_change = self._logs.changed
         self._addresses = AddressHolder(self.identity, lambda: self.description.refresh_soon())
         self.description = Description(self._describe, self._gauge, self._is_outdated)
@@ -99,7 +103,6 @@ class Enrolment:
         )
         for task in tasks.all():
             self.autonomy.observed(task.id, tasks.status(task.id) or task.status)
-        managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._renew_leases = partial(LeaseLink(self.identity, managers.known).run, leases)
         load = LoadReporter(self._door.traffic, runtime.usage_now)
         self.session: Membership = Membership(

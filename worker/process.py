@@ -310,6 +310,7 @@ class Worker:
             lambda: self._tasks if self._enrolment is not None else None,
             lambda: self._node.id,
             self._history.record_task,
+            lambda: self._enrolment.traffic if self._enrolment is not None else None,
         )
         add_TasksServicer_to_server(task_calls, server)
         containers = self._index

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from flota.v1.local_pb2 import InfoResponse
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
     from flota.v1.logs_pb2_grpc import LogsAsyncStub
+    from flota.v1.sessions_pb2_grpc import SessionsAsyncStub
     from flota.v1.tasks_pb2_grpc import TasksAsyncStub
     from flota.v1.upgrades_pb2_grpc import NodeUpgradesAsyncStub
     from flota.v1.users_pb2_grpc import UsersAsyncStub
@@ -165,6 +166,13 @@ class Session:
         from flota.v1.users_pb2_grpc import UsersStub
 
         return UsersStub(self.channel)
+
+    @functools.cached_property
+    def sessions(self) -> SessionsAsyncStub:
+        """Links and sessions of the dashboard."""
+        from flota.v1.sessions_pb2_grpc import SessionsStub
+
+        return SessionsStub(self.channel)
 
     @functools.cached_property
     def audit(self) -> AuditAsyncStub:

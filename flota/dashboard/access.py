@@ -5,12 +5,15 @@ A link is for the user who started the dashboard; it sets a session cookie in th
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+from flota.dashboard.rights import Rights
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -35,8 +38,12 @@ class Visitor:
     notes: list[tuple[str, str]] = field(default_factory=list)
     # What the pages show that were rendered lately and have no stream yet, by their ids: digests of their parts.
     pages: dict[str, dict[str, int]] = field(default_factory=dict)
-    # For users with a certificate: the name, and a client with the user's rights.
+    rights: Rights = field(default_factory=Rights)
+    # On a manager: the user's name, and a client with the user's rights.
     name: str = ""
+    # Of a session that the cluster stores, and the requests that end with it.
+    token: str = ""
+    requests: set[asyncio.Task[Any]] = field(default_factory=set)
     session: Session | None = None
 
     def tell(self, text: str, tone: str = "good") -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
@@ -26,10 +27,12 @@ async def field_of(request: web.Request, name: str) -> str:
 async def done(request: web.Request, text: str, back: str = "", *, tone: str = "good") -> web.StreamResponse:
     """Redirect to the page of the form, which shows the result."""
     visitor_of(request).tell(text, tone)
-    where = back or await field_of(request, "back")
-    # Redirect only to pages of this server.
-    where = where if where.startswith("/") and not where.startswith("//") else "/"
-    return web.Response(status=303, headers={"Location": where})
+    return web.Response(status=303, headers={"Location": own_path(back or await field_of(request, "back"))})
+
+
+def own_path(where: str) -> str:
+    """`where` if it is a page of this server, else the overview. Browsers read a backslash as a slash."""
+    return where if re.fullmatch(r"/(?!/)[\x21-\x5b\x5d-\x7e]*", where) else "/"
 
 
 @dataclass

@@ -6,11 +6,11 @@ Sizes are attributes, as the pages' Content-Security-Policy forbids inline style
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from flota.client.human import ago, decimal_size
-from flota.dashboard.figures import FAR, FAR_STEP, NEAR, STEP, Used
+from flota.dashboard.figures import FAR, FAR_STEP, NEAR, STEP, Requests, Used
 
 WIDTH, HEIGHT = 600, 120
 
@@ -38,30 +38,57 @@ class Chart:
     text: str
 
 
+Series = Sequence[tuple[float, float]]
+
+
 def charts(points: Sequence[tuple[float, Used]], now: float, far: bool) -> list[Chart]:
     """Processor, memory and traffic."""
+    cpu, memory, received, sent = ([(at, used[index]) for at, used in points] for index in range(4))
+    return [
+        _chart("CPU", percent, 10.0, {"": cpu}, now, far),
+        _chart("Memory", size, float(1 << 20), {"": memory}, now, far),
+        _chart("Traffic", rate, 1000.0, {"in": received, "out": sent}, now, far),
+    ]
+
+
+def request_charts(points: Sequence[tuple[float, Requests]], now: float, far: bool) -> list[Chart]:
+    """Requests and errors a second, and their mean latency; without the step that is still being counted."""
+    step = FAR_STEP if far else STEP
+    whole = [(at, one) for at, one in points if at + step <= now]
+    requests, errors = ([(at, one[index] / step) for at, one in whole] for index in range(2))
+    latency = [(at, 1000 * one.seconds / one.requests) for at, one in whole if one.requests]
+    return [
+        _chart("Requests", _per_second, 1.0, {"": requests}, now, far),
+        _chart("Errors", _per_second, 1.0, {"": errors}, now, far),
+        _chart("Latency", lambda value: f"{value:,.0f} ms", 10.0, {"": latency}, now, far),
+    ]
+
+
+def replica_chart(points: Series, now: float, far: bool) -> Chart:
+    """The number of running tasks."""
+    return _chart("Replicas", lambda value: f"{value:.0f}", 2.0, {"": points}, now, far)
+
+
+def _chart(
+    title: str, form: Callable[[float], str], least: float, lines: Mapping[str, Series], now: float, far: bool
+) -> Chart:
     many, step = (FAR, FAR_STEP) if far else (NEAR, STEP)
     # In steps: between two, open pages need no update.
     now -= now % STEP
     # Just after its start, the dashboard scales the time axis to the data it has.
-    known = now - points[0][0] if points else 0.0
+    known = now - min((line[0][0] for line in lines.values() if line), default=now)
     span = min(many * step, max(12 * step, known))
-    start = ago(span)
+    top = nice(max([least, *(value for line in lines.values() for _, value in line)]))
+    curves = tuple(
+        Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if line else "–")
+        for name, line in lines.items()
+    )
+    told = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
+    return Chart(title, form(top), curves, ago(span), f"{title} over time; now {told}")
 
-    def one(title: str, form: Callable[[float], str], least: float, *lines: tuple[str, str]) -> Chart:
-        values = [(name, [(at, getattr(used, field)) for at, used in points]) for name, field in lines]
-        top = nice(max([least, *(value for _, line in values for _, value in line)]))
-        curves = tuple(
-            Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if line else "–") for name, line in values
-        )
-        told = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
-        return Chart(title, form(top), curves, start, f"{title} over time; now {told}")
 
-    return [
-        one("CPU", percent, 10.0, ("", "cpu")),
-        one("Memory", size, float(1 << 20), ("", "memory")),
-        one("Traffic", rate, 1000.0, ("in", "received"), ("out", "sent")),
-    ]
+def _per_second(value: float) -> str:
+    return f"{value:.1f}/s" if value < 10 else f"{value:,.0f}/s"
 
 
 def percent(value: float) -> str:

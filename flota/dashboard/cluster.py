@@ -22,6 +22,7 @@ from flota.dashboard.storage import Storage, read_storage
 from flota.rpc.staleness import stale_reason
 from flota.v1.control_pb2 import (
     EventsRequest,
+    GetClusterRequest,
     ListConfigsRequest,
     ListNetworksRequest,
     ListNodesRequest,
@@ -125,6 +126,11 @@ class Watched:
     def known(self) -> bool:
         """Whether any state has been read."""
         return bool(self.tables.nodes)
+
+    @property
+    def cluster(self) -> Cluster:
+        """The cluster's own object; empty until it has been read."""
+        return next(iter(self.tables.clusters.values()), Cluster())
 
     def missing(self) -> list[str]:
         """Names of managers that cannot be reached."""
@@ -233,6 +239,7 @@ class Watched:
         for kind, answer in zip(KINDS, answers, strict=False):
             for thing in getattr(answer, f"{kind}s"):
                 tables.put(kind, thing)
+        tables.put("cluster", (await control.GetCluster(GetClusterRequest(), timeout=_CALL_SECONDS)).cluster)
         self.tables, self.heard = tables, time.time()
         self.touch()
 

@@ -1,4 +1,4 @@
-"""Resource usage of services, nodes and tasks over the last hours, in memory of a fixed size.
+"""Usage of services, nodes and tasks, requests and replicas over the last hours, in memory of a fixed size.
 
 Two series for each: the last ten minutes in fine steps, the last six hours by the minute. With very many tasks, only
 services and nodes have series.
@@ -7,16 +7,18 @@ services and nodes have series.
 from __future__ import annotations
 
 import asyncio
+import operator
 import time
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
 from flota.client.summaries import cpu_percent
-from flota.v1.tasks_pb2 import StatsRequest, TaskStats
+from flota.v1.releases_pb2 import RequestCounts
+from flota.v1.tasks_pb2 import RouteStats, StatsRequest, StatsResponse, TaskStats
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -44,42 +46,71 @@ class Used(NamedTuple):
         return Used(*(one + two for one, two in zip(self, other, strict=True)))
 
 
+class Requests(NamedTuple):
+    """Those of one step: all, those that failed, and the sum of their latencies in seconds."""
+
+    requests: float = 0.0
+    errors: float = 0.0
+    seconds: float = 0.0
+
+
+def _mean(old: float, new: float) -> float:
+    return (old + new) / 2
+
+
 class Line:
     """A time series in a ring buffer: new points overwrite the oldest.
 
     Each begins with its time, in steps since the epoch.
     """
 
-    _WIDTH = 5
-
-    def __init__(self, size: int, step: float) -> None:
-        self._size = size
-        self._step = step
-        self._ring = array("d", bytes(8 * size * self._WIDTH))
+    def __init__(self, size: int, step: float, values: int = 4, merge: Callable[[float, float], float] = _mean) -> None:
+        """`merge` makes one value of two in the same step."""
+        self._size, self._step, self._width, self._merge = size, step, 1 + values, merge
+        self._ring = array("d", bytes(8 * size * self._width))
         self._many = 0
 
-    def add(self, now: float, used: Used) -> None:
-        """Add a point; several within one step are averaged."""
+    def add(self, now: float, values: Sequence[float]) -> None:
+        """Add a point."""
         moment = now // self._step
-        last = (self._many - 1) % self._size * self._WIDTH
+        last = (self._many - 1) % self._size * self._width
         if self._many and self._ring[last] == moment:
-            for place, value in enumerate(used, last + 1):
-                self._ring[place] = (self._ring[place] + value) / 2
+            for place, value in enumerate(values, last + 1):
+                self._ring[place] = self._merge(self._ring[place], value)
             return
-        start = self._many % self._size * self._WIDTH
-        self._ring[start : start + self._WIDTH] = array("d", [moment, *used])
+        start = self._many % self._size * self._width
+        self._ring[start : start + self._width] = array("d", [moment, *values])
         self._many += 1
 
-    def points(self, now: float) -> list[tuple[float, Used]]:
+    def points(self, now: float) -> list[tuple[float, tuple[float, ...]]]:
         """Oldest first, with their times; without those older than the series' time span."""
         first = max(0, self._many - self._size)
         found = []
         for number in range(first, self._many):
-            start = number % self._size * self._WIDTH
+            start = number % self._size * self._width
             moment = self._ring[start] * self._step
             if moment > now - self._size * self._step:
-                found.append((moment, Used(*self._ring[start + 1 : start + self._WIDTH])))
+                found.append((moment, tuple(self._ring[start + 1 : start + self._width])))
         return found
+
+    def export(self) -> bytes:
+        """All points, oldest first."""
+        end = self._many % self._size * self._width
+        return (self._ring[:end] if self._many < self._size else self._ring[end:] + self._ring[:end]).tobytes()
+
+    def restore(self, data: bytes) -> None:
+        """Take what `export` gave. Raises ValueError."""
+        numbers = array("d", data)
+        if len(numbers) % self._width or len(numbers) > len(self._ring):
+            raise ValueError("a series has another shape")
+        self._ring[: len(numbers)], self._many = numbers, len(numbers) // self._width
+
+
+def _new_lines(key: str) -> tuple[Line, Line]:
+    """Keys are an id for usage, `ID replicas`, `ID requests` and `ID requests ROUTE`."""
+    kind = key.split(" ")[1:2]
+    values, merge = (3, operator.add) if kind == ["requests"] else (1, max) if kind else (4, _mean)
+    return Line(NEAR, STEP, values, merge), Line(FAR, FAR_STEP, values, merge)
 
 
 class Figures:
@@ -91,11 +122,30 @@ class Figures:
         self._before: dict[str, TaskStats] = {}
         # The latest sample of each node: its tasks and their usage.
         self._newest: dict[str, dict[str, Used]] = {}
+        # The latest counters of each node's front door: its process, and its routes by service and place.
+        self._doors: dict[str, tuple[int, dict[tuple[str, str], RouteStats]]] = {}
         self._summed = 0.0
         self.since = time.time()
 
     def points(self, key: str, far: bool) -> list[tuple[float, Used]]:
         """The series of a task, service or node."""
+        return [(at, Used(*values)) for at, values in self._points(key, far)]
+
+    def requests(self, service_id: str, far: bool) -> list[tuple[float, Requests]]:
+        """The series of all routes of a service."""
+        return [(at, Requests(*values)) for at, values in self._points(f"{service_id} requests", far)]
+
+    def lately(self, service_id: str, route: str) -> RequestCounts:
+        """A route's requests of the last ten minutes."""
+        steps = [values for _, values in self._points(f"{service_id} requests {route}", far=False)]
+        total = Requests(*map(sum, zip(*steps, strict=True)))
+        return RequestCounts(requests=int(total.requests), errors=int(total.errors), seconds=total.seconds)
+
+    def replicas(self, service_id: str, far: bool) -> list[tuple[float, float]]:
+        """The series of a service's running tasks."""
+        return [(at, values[0]) for at, values in self._points(f"{service_id} replicas", far)]
+
+    def _points(self, key: str, far: bool) -> list[tuple[float, tuple[float, ...]]]:
         lines = self._lines.get(key)
         return lines[far].points(time.time()) if lines is not None else []
 
@@ -110,13 +160,15 @@ class Figures:
     async def run(self, service_of: Callable[[str], str]) -> None:
         """Follow until cancelled. `service_of` returns the id of a task's service."""
         while True:
-            request = StatsRequest(stream=True)
+            request = StatsRequest(stream=True, routes=True)
             request.interval.FromMilliseconds(int(STEP * 1000))
             try:
                 async for answer in self._session.tasks.Stats(request):
                     self.take(answer.node_id, answer.tasks, service_of, time.time())
+                    self.take_requests(answer, time.time())
             except grpc.aio.AioRpcError:
                 self._newest.clear()
+                self._doors.clear()
             await asyncio.sleep(_RETRY_SECONDS)
 
     def take(self, node_id: str, tasks: Iterable[TaskStats], service_of: Callable[[str], str], now: float) -> None:
@@ -144,16 +196,48 @@ class Figures:
                     self._add(service, now, total)
             self._add(ALL, now, _sum(services.values()))
 
+    def take_requests(self, answer: StatsResponse, now: float) -> None:
+        """Store what a node's front door has answered since its last sample. The first sample only sets the base."""
+        if not answer.door_process:
+            return
+        counters = {(one.service_id, one.route): one for one in answer.routes}
+        process, before = self._doors.get(answer.node_id, (answer.door_process, counters))
+        self._doors[answer.node_id] = answer.door_process, counters
+        for key, new in counters.items():
+            old = before.get(key, RouteStats()) if process == answer.door_process else RouteStats()
+            if (more := new.requests - old.requests) > 0:
+                step = Requests(more, min(more, max(0, new.errors - old.errors)), more * new.latency_seconds)
+                self._add(f"{new.service_id} requests", now, step)
+                self._add(f"{new.service_id} requests {new.route}", now, step)
+
+    def take_replicas(self, service_id: str, running: int, has_routes: bool, now: float) -> None:
+        """Store the number of running tasks. A step without requests is a zero, not a gap."""
+        self._add(f"{service_id} replicas", now, [running])
+        if has_routes:
+            self._add(f"{service_id} requests", now, Requests())
+
     def forget(self, alive: set[str]) -> None:
         """Drop the series of removed objects."""
-        for key in self._lines.keys() - alive - {ALL}:
+        for key in [key for key in self._lines if key != ALL and key.partition(" ")[0] not in alive]:
             del self._lines[key]
 
-    def _add(self, key: str, now: float, used: Used) -> None:
+    def export(self) -> dict[str, list[bytes]]:
+        """All series, for usage_file.py."""
+        return {key: [line.export() for line in lines] for key, lines in self._lines.items()}
+
+    def restore(self, series: Mapping[str, Sequence[bytes]]) -> None:
+        """Take what `export` gave, whole or not at all. Raises ValueError."""
+        restored = {key: _new_lines(key) for key in series}
+        for key, lines in restored.items():
+            for line, data in zip(lines, series[key], strict=True):
+                line.restore(data)
+        self._lines = restored
+
+    def _add(self, key: str, now: float, values: Sequence[float]) -> None:
         if key not in self._lines:
-            self._lines[key] = Line(NEAR, STEP), Line(FAR, FAR_STEP)
+            self._lines[key] = _new_lines(key)
         for line in self._lines[key]:
-            line.add(now, used)
+            line.add(now, values)
 
 
 def rates(before: TaskStats | None, now: TaskStats) -> Used:

@@ -23,6 +23,7 @@ from flota.dashboard import services
 from flota.dashboard.actions import done
 from flota.dashboard.pages import CLUSTER, session_of, show
 from flota.dashboard.people import PEOPLE
+from flota.specs.dashboard import host_of
 from flota.specs.ownership import HOOK, HOOK_SERIAL, HOOK_SERVICE, HOOK_USER
 from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest, UpdateServiceRequest
 from flota.v1.image_references import ImageReference
@@ -90,7 +91,9 @@ async def make_hook(request: web.Request) -> web.StreamResponse:
     await session.control.CreateConfig(CreateConfigRequest(spec=spec))
 
     async def make() -> Mapping[str, Any]:
-        return {"service": services.find(request), "url": f"{request.scheme}://{request.host}/hooks/{token}"}
+        route = host_of(request.app[CLUSTER].cluster)
+        origin = f"https://{route}" if route else f"{request.scheme}://{request.host}"
+        return {"service": services.find(request), "url": f"{origin}/hooks/{token}"}
 
     return await show(request, "hook.html", make)
 

@@ -15,6 +15,7 @@ from flota.dashboard.actions import done, field_of
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
 from flota.dashboard.pictures import NodePicture
+from flota.dashboard.services import silent_waits
 from flota.specs.errors import BadValue
 from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest, RemoveNodeRequest
@@ -63,6 +64,7 @@ async def node(request: web.Request) -> web.StreamResponse:
             "charts": charts(app[FIGURES].points(found.id, far), time.time(), far),
             "far": far,
             "status": app[CLUSTER].tables.nodes[found.id].status.message,
+            "waits": await silent_waits(request, found.cells),
         }
 
     return await show(request, "node.html", make)

@@ -14,7 +14,7 @@ from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, show
+from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, show, visitor_of
 from flota.dashboard.pictures import NodePicture, ServicePicture, summarize
 from flota.dashboard.storage import Storage
 from flota.specs.backup_status import state as backup_state
@@ -31,7 +31,7 @@ _MOST_TILES = 120
 _MOST_EVENTS = 8
 _MOST_FOUND = 30
 # In the order of a bar, from the left.
-LOOKS = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "leaving", "done")
+LOOKS = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent", "leaving", "done")
 
 
 @routes.get("/")
@@ -41,13 +41,14 @@ async def overview(request: web.Request) -> web.StreamResponse:
     far = request.query.get("range") == "6h"
 
     async def make() -> Mapping[str, Any]:
-        tables = app[CLUSTER].tables
+        tables, rights = app[CLUSTER].tables, visitor_of(request).rights
         services = app[PICTURES].services(tables)
         nodes = app[PICTURES].nodes(tables)
         return {
             "summary": summarize(services, nodes),
             "storage": storage_alerts(app[CLUSTER].storage),
-            "services": services,
+            "services": rights.own_first(services, lambda each: each.stack),
+            "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
             "nodes": nodes,
             "waiting": [cell for service in services for cell in service.cells if not cell.node],
             "small": is_small(nodes),
@@ -174,7 +175,8 @@ class Found(NamedTuple):
 @routes.get("/search")
 async def search(request: web.Request) -> web.StreamResponse:
     """The search results, as a list for the search box."""
-    words = request.query.get("q", "").lower().split()
+    # A URL is pasted with its scheme.
+    words = [word.rpartition("://")[2].rstrip("/") or word for word in request.query.get("q", "").lower().split()]
     app = request.app
     services = app[PICTURES].services(app[CLUSTER].tables)
     nodes = app[PICTURES].nodes(app[CLUSTER].tables)
@@ -189,6 +191,7 @@ def find(words: list[str], tables: Tables, services: list[ServicePicture], nodes
     all_of_them = [
         *(Found("Service", each.name, each.words, f"/services/{each.name}") for each in services),
         *(Found("Logs", f"{each.name} logs", "", f"/services/{each.name}/logs") for each in services if words),
+        *(Found("Route", route, each.name, f"/services/{each.name}") for each in services for route in each.routes),
         *(Found("Stack", name, "", f"/stacks/{name}") for name in stacks),
         *(Found("Node", each.name, each.words, f"/nodes/{each.id}") for each in nodes),
     ]

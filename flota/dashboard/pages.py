@@ -155,6 +155,8 @@ def _frame(request: web.Request) -> dict[str, Any]:
         "path": request.path,
         "csrf": visitor_of(request).csrf,
         "person": visitor_of(request).name,
+        "may": visitor_of(request).rights,
+        "may_leave": bool(visitor_of(request).token or not visitor_of(request).name),
         "theme": theme if theme in THEMES else "",
         "trouble": cluster.trouble,
         "heard": cluster.heard,
@@ -185,7 +187,7 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
     found = request.app[TEMPLATES].get_template(template)
     with open_stream(request) as response:
         await response.prepare(request)
-        # End streams of users with a certificate regularly: the page reconnects, and the certificate is checked again.
+        # End streams of users regularly: the page reconnects, and their rights are read again.
         end = time.monotonic() + _GUEST_SECONDS if visitor_of(request).name else math.inf
         await response.write(b"retry: 300\n\n")
         sent = visitor_of(request).pages.pop(request.query.get("page", ""), {})

@@ -1,4 +1,4 @@
-"""Users of a manager's dashboard, authenticated by their certificate from `flota user create`.
+"""Users of a manager's dashboard, known by their certificate, or at the dashboard's route by a session's cookie.
 
 Their requests go to the manager in their name, which applies their roles as for other clients: this module authorizes
 nothing. The process may make calls for users because it has its manager's identity, as managers do among themselves.
@@ -6,27 +6,42 @@ nothing. The process may make calls for users because it has its manager's ident
 
 from __future__ import annotations
 
+import asyncio
 import functools
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+import hmac
+import ipaddress
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
+import grpc
 from aiohttp import web
 
 from flota.client.session import Session
 from flota.dashboard.access import Visitor
+from flota.dashboard.cluster import Watched
+from flota.dashboard.rights import Rights
 from flota.rpc.auth.callers import Caller
-from flota.rpc.auth.identity import USER_OU, Identity, Shown, shown_in
+from flota.rpc.auth.identity import MANAGER_OU, USER_OU, WORKER_OU, Identity, Shown, shown_in
 from flota.rpc.channels import node_channel
 from flota.rpc.forward import on_behalf_of
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.control_pb2 import GetClusterRequest
+from flota.v1.sessions_pb2 import BrowserSession, CloseSessionRequest, GetSessionRequest
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2_grpc import AgentAsyncStub, LocalAsyncStub
 
-_MOST = 64
+# Browsers accept a cookie of this name only from the host itself, not from a service under the same domain.
+SESSION_COOKIE = "__Host-flota"
+_TOKEN = re.compile(r"[\w-]{16,128}", re.ASCII)
+_MOST = 256
+# Of tokens at a time: anybody can send one, and the leader answers.
+_MOST_LOOKUPS = 8
+_CALL_SECONDS = 10.0
+_CHECK_SECONDS = 2.0
 # Where the HTTP request that is being answered comes from, for the audit log.
 _client_address: ContextVar[str] = ContextVar("client_address", default="")
 
@@ -61,39 +76,92 @@ class PersonSession(Session):
 
 
 class People:
-    """The users' sessions, by certificate."""
+    """The visitors of this process, by certificate or by the token of their session."""
 
-    def __init__(self, host: str, identity: Identity, address: str) -> None:
-        self._host = host
-        self._identity = identity
-        self._address = address
+    def __init__(self, cluster: Watched, connect: Callable[[str, str], Session]) -> None:
+        """`connect` makes the client of a user's name and serial number."""
+        self._cluster = cluster
+        self._connect = connect
         self._known: dict[tuple[str, str], Visitor] = {}
+        self._lookups = asyncio.Semaphore(_MOST_LOOKUPS)
+
+    def is_relayed(self, request: web.Request) -> bool:
+        """Whether the request comes from the front door of one of the cluster's nodes (flota/door/relay.py)."""
+        shown = _shown(request)
+        return shown.unit in (MANAGER_OU, WORKER_OU) and shown.name in self._cluster.tables.nodes
+
+    def address_of(self, request: web.Request) -> str:
+        """The browser's address."""
+        if self.is_relayed(request):
+            with suppress(ValueError):
+                return str(ipaddress.ip_address(request.headers.get("X-Real-IP", "").partition("%")[0]))
+        return request.remote or ""
 
     async def of(self, request: web.Request) -> Visitor | None:
-        """The session of the request's user; None without a user's certificate.
-
-        Raises AioRpcError for a user unknown to the cluster.
-        """
-        shown = shown_by(request)
-        if shown is None:
+        """None without a user's certificate or a session. Raises AioRpcError, also for a removed user's certificate."""
+        _client_address.set(self.address_of(request))
+        shown = _shown(request)
+        if shown.unit == USER_OU:
+            visitor = await self._visitor(shown.name, shown.serial)
+            assert visitor.session is not None
+            user = (await visitor.session.control.GetCluster(GetClusterRequest())).cluster.users[shown.name]
+            visitor.rights = Rights(user.role, tuple(user.stacks))
+            return visitor
+        token = request.cookies.get(SESSION_COOKIE, "")
+        stored = await self.look_up(token) if self.is_relayed(request) else None
+        if stored is None or stored.is_link:
             return None
-        _client_address.set(request.remote or "")
-        visitor = self._known.pop(shown, None)
+        visitor = await self._visitor(stored.user, stored.serial, token)
+        visitor.rights = Rights(stored.role, tuple(stored.stacks))
+        return visitor
+
+    async def look_up(self, token: str) -> BrowserSession | None:
+        """The session or link, unless it has ended. Raises AioRpcError."""
+        if not _TOKEN.fullmatch(token):
+            return None
+        try:
+            async with self._lookups:
+                stub = self._cluster.session.sessions
+                return (await stub.GetSession(GetSessionRequest(token=token), timeout=_CALL_SECONDS)).session
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.NOT_FOUND:
+                raise
+            return None
+
+    async def leave(self, visitor: Visitor) -> None:
+        """End the visitor's session on all managers. Raises AioRpcError."""
+        await self._cluster.session.sessions.CloseSession(
+            CloseSessionRequest(token=visitor.token), timeout=_CALL_SECONDS
+        )
+
+    async def end_streams(self) -> None:
+        """Cancel the open pages, logs and shells of sessions that have ended; until cancelled."""
+        while True:
+            await asyncio.sleep(_CHECK_SECONDS)
+            for visitor in [one for one in self._known.values() if one.token and one.requests]:
+                with suppress(grpc.aio.AioRpcError):
+                    if await self.look_up(visitor.token) is None:
+                        for request in visitor.requests:
+                            request.cancel()
+
+    async def _visitor(self, name: str, serial: str, token: str = "") -> Visitor:
+        key = name, token or serial
+        visitor = self._known.pop(key, None)
         if visitor is None:
-            visitor = Visitor(name=shown[0])
-            visitor.session = PersonSession(self._host, self._identity, self._address, *shown)
-        self._known[shown] = visitor
+            visitor = Visitor(name=name, token=token, session=self._connect(name, serial))
+            if token:
+                # The same on every manager, so that a form outlives the one that rendered it.
+                visitor.csrf = hmac.new(token.encode(), b"csrf", "sha256").hexdigest()
+        self._known[key] = visitor
         if len(self._known) > _MOST:
             await self._forget(next(iter(self._known)))
-        assert visitor.session is not None
-        await visitor.session.control.GetCluster(GetClusterRequest())
         return visitor
 
     @asynccontextmanager
     async def acting_for(self, request: web.Request, user: str, serial: str) -> AsyncIterator[Session]:
         """A session with the rights of a stored user, such as the owner of a webhook."""
-        _client_address.set(request.remote or "")
-        session = PersonSession(self._host, self._identity, self._address, user, serial)
+        _client_address.set(self.address_of(request))
+        session = self._connect(user, serial)
         try:
             yield session
         finally:
@@ -113,8 +181,6 @@ class People:
 PEOPLE: web.AppKey[People | None] = web.AppKey("people")
 
 
-def shown_by(request: web.Request) -> tuple[str, str] | None:
-    """Name and serial number of the browser's certificate, if it is a user's."""
+def _shown(request: web.Request) -> Shown:
     tls = request.transport.get_extra_info("ssl_object") if request.transport is not None else None
-    shown = shown_in(tls) if tls is not None else Shown()
-    return (shown.name, shown.serial) if shown.unit == USER_OU else None
+    return shown_in(tls) if tls is not None else Shown()

@@ -18,8 +18,9 @@ from flota.specs.docker_api.values import word
 from flota.specs.schedules import FAILURES, last_result, state_word
 from flota.specs.service_tasks import at_rest, is_asleep, is_outdated, is_scheduled
 from flota.stacks.translation.names import NAMESPACE
+from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_terminal, is_wanted
+from flota.v1.task_states import is_set_aside, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 # Number of colours for services (defined in assets/flota.css).
 HUES = 10
 # Seconds for which a failure is shown.
-_FRESH_SECONDS = 900.0
+FRESH_SECONDS = 900.0
 # Cached: looking up an enum's name takes a microsecond, and there may be 20,000 tasks.
 _PENDING, _RUNNING, _COMPLETE = (
     TaskState.TASK_STATE_PENDING,
@@ -36,6 +37,7 @@ _PENDING, _RUNNING, _COMPLETE = (
     TaskState.TASK_STATE_COMPLETE,
 )
 _FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED, TaskState.TASK_STATE_ORPHANED)
+_DOWN = NodeState.NODE_STATE_DOWN
 _MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
@@ -45,7 +47,8 @@ class Cell:
 
     id: str
     name: str
-    # ok, new (runs what an update brings), old (waits for its replacement), starting, unready, bad, leaving
+    # ok, new (runs what an update brings), old (waits for its replacement), starting, unready, bad, leaving,
+    # silent (on a node that is down)
     look: str
     state: str
     hue: int
@@ -80,6 +83,11 @@ class ServicePicture:
     updated: int
     hue: int
     cells: tuple[Cell, ...]
+    running: int = 0
+    # Hosts and paths of its routes.
+    routes: tuple[str, ...] = ()
+    # Whether the trouble is that of a task that failed, and not of one that waits.
+    has_crashed: bool = False
 
 
 @dataclass(frozen=True)
@@ -101,6 +109,9 @@ class NodePicture:
     version: str
     availability: str
     cells: tuple[Cell, ...]
+    is_down: bool = False
+    # When it was last heard of, if it is down and has not left; else 0.
+    silent_since: float = 0.0
 
     @property
     def counts(self) -> dict[str, int]:
@@ -123,10 +134,11 @@ class Pictures:
         """By name."""
         self._choose_hues(tables)
         places = hash(tuple((node.id, node.status.state, node.spec.availability) for node in tables.nodes.values()))
+        down = frozenset(node.id for node in tables.nodes.values() if node.status.state == _DOWN)
         made = {}
         for service in tables.services.values():
             everywhere = service.spec.WhichOneof("mode") in ("global", "global_job")
-            mark = tables.moved[service.id], places if everywhere else 0
+            mark = tables.moved[service.id], places if everywhere else down
             kept = self._services.get(service.id)
             if kept is None or kept[0] != mark:
                 tasks = tables.of_service.get(service.id, {}).values()
@@ -191,7 +203,9 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
     )
     running = sum(cell.look in ("ok", "new", "old", "unready") and cell.wanted for cell in cells)
     spec = service.spec
-    trouble = _trouble(service, tasks, progress.failure)
+    silent = next((f"node {_name(nodes, cell.node)} is silent" for cell in cells if cell.look == "silent"), "")
+    trouble = _trouble(service, tasks, progress.failure) or silent
+    is_waiting = bool(service.waits_for) or any(cell.look == "waiting" and cell.note for cell in cells)
     if spec.stopped:
         tone, words = "off", "Stopped"
     elif is_asleep(service):
@@ -227,6 +241,9 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
         updated=progress.done,
         hue=hue,
         cells=cells,
+        running=running,
+        routes=tuple(dict.fromkeys(place_of(route) for route in spec.routes if not route.auth_only)),
+        has_crashed=not is_waiting and any(task.status.state in _FAILED[:2] for task in tasks),
     )
 
 
@@ -254,7 +271,7 @@ def _trouble(service: Service, tasks: list[Task], failure: str) -> str:
     failed = [
         task
         for task in tasks
-        if task.status.state in _FAILED and time.time() - seconds_of(task.status.timestamp) < _FRESH_SECONDS
+        if task.status.state in _FAILED and time.time() - seconds_of(task.status.timestamp) < FRESH_SECONDS
     ]
     newest = max(failed, key=lambda task: seconds_of(task.status.timestamp), default=None)
     return (newest.status.error or newest.status.message) if newest is not None else ""
@@ -266,6 +283,10 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         look = "bad"
     elif rests:
         look = "done"
+    elif (
+        (_is_to_run(task) or is_set_aside(task)) and task.node_id in nodes and nodes[task.node_id].status.state == _DOWN
+    ):
+        look = "silent"
     elif not _is_to_run(task):
         look = "leaving"
     elif state < _RUNNING:
@@ -280,7 +301,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         id=task.id,
         name=display_name(task) if task.slot else f"{task.service_annotations.name}@{_name(nodes, task.node_id)}",
         look=look,
-        state="not ready" if look == "unready" else state_word_of(task),
+        state={"unready": "not ready", "silent": "node is silent"}.get(look) or state_word_of(task),
         hue=hue,
         service=service.spec.annotations.name,
         node=task.node_id,
@@ -336,6 +357,8 @@ def picture_node(node: Node, cells: tuple[Cell, ...]) -> NodePicture:
         version=node.description.engine.version,
         availability=availability,
         cells=cells,
+        is_down=state == _DOWN,
+        silent_since=seconds_of(node.status.silent_since) if state == _DOWN else 0.0,
     )
 
 

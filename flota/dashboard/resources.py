@@ -11,7 +11,9 @@ from aiohttp import web
 from flota.client.human import natural, seconds_of
 from flota.dashboard.cluster import Tables, Watched
 from flota.dashboard.pages import CLUSTER, show
+from flota.specs.ownership import BACKUP_SECRET, SHARED
 from flota.stacks.translation.names import NAMESPACE
+from flota.v1.front_door import PAGE, PURPOSE, USERS
 from flota.v1.objects_pb2 import Service
 from flota.v1.stack_records import is_record
 from flota.v1.types_pb2 import Mount, PortConfig
@@ -29,6 +31,10 @@ class Resource(NamedTuple):
     note: str
     since: float
     users: list[str]
+    id: str
+    can_rotate: bool
+    # Whether only admins may change it.
+    is_reserved: bool
 
 
 @routes.get("/resources")
@@ -61,14 +67,14 @@ def tabs(cluster: Watched) -> list[tuple[str, int]]:
 
 
 def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str]]:
-    """Names of services by the ids (for volumes: names) of the objects they use."""
+    """Names of services by the ids (for volumes, and for what routes use: names) of the objects they use."""
     users: defaultdict[str, list[str]] = defaultdict(list)
     for service in services:
-        container = service.spec.task.container
+        container, routes = service.spec.task.container, service.spec.routes
         keys = {
             "networks": [each.target for each in service.spec.task.networks],
-            "secrets": [each.secret_id for each in container.secrets],
-            "configs": [each.config_id for each in container.configs],
+            "secrets": [each.secret_id for each in container.secrets] + [each.users_secret for each in routes],
+            "configs": [each.config_id for each in container.configs] + [each.error_page for each in routes],
             "volumes": [each.source for each in container.mounts if each.type == Mount.TYPE_VOLUME],
         }[kind]
         for key in dict.fromkeys(keys):
@@ -103,4 +109,14 @@ def _is_published(service: Service) -> bool:
 def _thing(thing: Any, note: str, users: Mapping[str, list[str]]) -> Resource:
     annotations = thing.spec.annotations
     stack = annotations.labels.get(NAMESPACE, "")
-    return Resource(annotations.name, stack, note, seconds_of(thing.meta.created_at), sorted(users.get(thing.id, [])))
+    names = sorted({*users.get(thing.id, []), *users.get(annotations.name, [])})
+    since, plain = seconds_of(thing.meta.created_at), can_rotate(thing)
+    return Resource(
+        annotations.name, stack, note, since, names, thing.id, plain, not plain or SHARED in annotations.labels
+    )
+
+
+def can_rotate(thing: Any) -> bool:
+    """Whether only services refer to a secret or config. The managers find theirs by name or label."""
+    labels = thing.spec.annotations.labels
+    return labels.get(PURPOSE, USERS) in (USERS, PAGE) and BACKUP_SECRET not in labels

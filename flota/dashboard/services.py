@@ -1,28 +1,31 @@
-"""Services: the list, one with its tasks and usage, placement explained, revisions, and actions."""
+"""Services: the list, placement explained, revisions, and actions. service_page.py shows one of them."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
+import grpc
 from aiohttp import web
 
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.human import natural, seconds_of, short_image
-from flota.client.releases import release_facts
 from flota.client.services import change, restart_tasks, revisions_of, set_replicas, start_tasks, stop_tasks
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
-from flota.dashboard.charts import charts
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
-from flota.dashboard.pictures import ServicePicture
+from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show, visitor_of
+from flota.dashboard.pictures import Cell, ServicePicture
 from flota.specs.ownership import HOOK, HOOK_SERVICE
-from flota.specs.schedules import FAILURES, all_runs, result_text, run_name, schedule_facts
+from flota.specs.schedules import FAILURES, all_runs, result_text, run_name
 from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
+    CheckChangesRequest,
     ExplainServiceRequest,
+    ListFilters,
+    ListTasksRequest,
     NodeVerdict,
     PromoteUpdateRequest,
     RemoveServiceRequest,
@@ -30,7 +33,6 @@ from flota.v1.control_pb2 import (
     UpdateServiceRequest,
 )
 from flota.v1.objects_pb2 import Config, Service, Task
-from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_records import RECORD
 from flota.v1.task_states import is_terminal, short_name
@@ -38,7 +40,7 @@ from flota.v1.task_states import is_terminal, short_name
 routes = web.RouteTableDef()
 
 _MOST_ENDED = 10
-# Labels of the config that stores a webhook.
+_CHECK_SECONDS = 2.0
 _MOST_VERDICTS = 100
 # The scheduler's filters, in its order.
 FILTERS = ("ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity")
@@ -55,13 +57,16 @@ def find(request: web.Request) -> ServicePicture:
 
 @routes.get("/services")
 async def services(request: web.Request) -> web.StreamResponse:
-    """All services, those with problems first."""
+    """All services, the user's own first, then those with problems."""
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        found = app[PICTURES].services(app[CLUSTER].tables)
+        await app[ADDRESSES].refresh()
+        tables = app[CLUSTER].tables
+        found = sorted(app[PICTURES].services(tables), key=lambda each: each.tone != "bad")
         return {
-            "services": sorted(found, key=lambda each: each.tone != "bad"),
+            "services": visitor_of(request).rights.own_first(found, lambda each: each.stack),
+            "addresses": {each.id: app[ADDRESSES].of(tables.services[each.id]) for each in found},
             "now": {each.id: app[FIGURES].now(cell.id for cell in each.cells) for each in found},
         }
 
@@ -79,35 +84,29 @@ class Ended(NamedTuple):
     since: float
 
 
-@routes.get("/services/{name}")
-async def service(request: web.Request) -> web.StreamResponse:
-    """One service."""
-    app = request.app
-    far = request.query.get("range") == "6h"
+async def silent_waits(request: web.Request, cells: Iterable[Cell]) -> dict[str, str]:
+    """What each task on a silent node waits for, by its id. Only the managers know; empty if they do not say."""
+    if ids := [cell.id for cell in cells if cell.look == "silent"][:_MOST_VERDICTS]:
+        with suppress(grpc.aio.AioRpcError):
+            call = ListTasksRequest(filters=ListFilters(id_prefixes=ids))
+            answer = await session_of(request).control.ListTasks(call, timeout=_CHECK_SECONDS)
+            return {task.id: task.status.error for task in answer.tasks if task.status.error}
+    return {}
 
-    async def make() -> Mapping[str, Any]:
-        found = find(request)
-        tables = app[CLUSTER].tables
-        spec = tables.services[found.id].spec
-        tasks = tables.of_service.get(found.id, {}).values()
-        names = {node.id: node.name for node in app[PICTURES].nodes(tables)}
-        return {
-            "service": found,
-            "names": names,
-            "used": {cell.id: app[FIGURES].now([cell.id]) for cell in found.cells},
-            "ended": ended(tasks, names),
-            "facts": facts(spec, {key: each.spec.annotations.name for key, each in tables.networks.items()}),
-            "schedule": schedule_facts(tables.services[found.id]),
-            "runs": runs(tables.services[found.id], tasks),
-            "charts": charts(app[FIGURES].points(found.id, far), time.time(), far),
-            "far": far,
-            "replicas": None if spec.autoscale.max_replicas else replicas_of(spec),
-            "releases": list(release_facts(tables.services[found.id])),
-            "canary": tables.services[found.id].gate.stage == Gate.STAGE_CANARY,
-            "hook": any(is_hook(each, found.id) for each in tables.configs.values()),
-        }
 
-    return await show(request, "service.html", make)
+async def may_edit(request: web.Request, service: Service, stack: str) -> bool:
+    """Whether the user may change what the service runs. Only the managers know if it has a hold on a node."""
+    rights = visitor_of(request).rights
+    if rights.admin or not rights.change(stack):
+        return rights.admin
+    trial = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
+    trial.spec.task.container.labels["dry-run"] = service.id
+    try:
+        check = CheckChangesRequest(changes=[CheckChangesRequest.Change(update_service=trial)])
+        await session_of(request).control.CheckChanges(check, timeout=_CHECK_SECONDS)
+    except grpc.aio.AioRpcError as error:
+        return error.code() != grpc.StatusCode.PERMISSION_DENIED
+    return True
 
 
 class Run(NamedTuple):
@@ -170,7 +169,6 @@ def facts(spec: ServiceSpec, networks: Mapping[str, str]) -> list[tuple[str, str
         ("Networks", "/resources/networks", [networks.get(each.target, each.target) for each in spec.task.networks]),
         ("Secrets", "/resources/secrets", [each.secret_name for each in container.secrets]),
         ("Configs", "/resources/configs", [each.config_name for each in container.configs]),
-        ("Volumes", "/resources/volumes", [each.source or each.target for each in container.mounts]),
         ("Placement", "", list(spec.task.placement.constraints)),
     ]
     return [each for each in found if each[2]]
@@ -293,7 +291,7 @@ async def revisions(request: web.Request) -> web.StreamResponse:
             }
             for before, revision in zip([None, *past], past, strict=False)
         ]
-        return {"service": found, "revisions": rows[::-1]}
+        return {"service": found, "revisions": rows[::-1], "may_edit": await may_edit(request, service, found.stack)}
 
     return await show(request, "revisions.html", make)
 

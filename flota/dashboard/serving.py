@@ -1,18 +1,23 @@
 """The web server: access control, security headers, and background tasks for the pages.
 
-It listens on loopback only, or on a manager for users with certificates (people.py). A request needs a Host header of
+It listens on loopback only, or on a manager for users and front doors (people.py). A request needs a Host header of
 this server (against DNS rebinding), a session cookie or a certificate, and, if it changes something, the session's CSRF
-token.
+token. Routes named `open.…` need no session.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
+import hashlib
+import os
 import socket
 import ssl
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import grpc
 from aiohttp import web
@@ -24,22 +29,29 @@ from flota.client.errors import ClientError
 from flota.client.human import capital
 from flota.client.session import failure_of
 from flota.dashboard import (
+    entrance,
     git_hooks,
     newest,
     nodes,
     notifications,
     overview,
     resources,
+    secret_forms,
+    service_page,
     services,
     shell,
     stacks,
     tailing,
+    usage_file,
+    users,
     volumes,
 )
 from flota.dashboard.access import Visitors, is_right
 from flota.dashboard.actions import JOBS, Jobs, done
+from flota.dashboard.addresses import ADDRESSES, Addresses
 from flota.dashboard.cluster import Watched
-from flota.dashboard.figures import Figures
+from flota.dashboard.entrance import closed
+from flota.dashboard.figures import STEP, Figures
 from flota.dashboard.pages import (
     CLUSTER,
     FIGURES,
@@ -50,11 +62,15 @@ from flota.dashboard.pages import (
     prepare,
     read_assets,
 )
-from flota.dashboard.people import PEOPLE, People
+from flota.dashboard.people import PEOPLE, SESSION_COOKIE, People, PersonSession
 from flota.dashboard.pictures import Pictures
+from flota.dashboard.rights import Rights
 from flota.rpc.auth.identity import Identity
+from flota.rpc.channels import MANAGER_NAME
+from flota.specs.dashboard import host_of
 from flota.v1.enums import settle_enums
 from flota.v1.local_pb2 import InfoRequest
+from flota.v1.users_pb2 import GetCallerRequest
 
 if TYPE_CHECKING:
     from flota.client.session import Session
@@ -64,6 +80,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 VISITORS = web.AppKey("visitors", Visitors)
 COOKIE = web.AppKey("cookie", str)
 _HOSTS: web.AppKey[frozenset[str]] = web.AppKey("hosts", frozenset)
+_USAGE: web.AppKey[Path | None] = web.AppKey("usage")
 # Limit of a request body: the largest one is a stack's file.
 _MOST_BYTES = 4 << 20
 _FORGET_SECONDS = 60.0
@@ -88,28 +105,41 @@ _SECURE_HEADERS = {"Cross-Origin-Opener-Policy": "same-origin"}
 
 
 def make_app(
-    session: Session, port: int, names: Sequence[str] = _THIS_MACHINE, people: People | None = None
+    session: Session,
+    port: int,
+    names: Sequence[str] = _THIS_MACHINE,
+    connect: Callable[[str, str], Session] | None = None,
+    usage: Path | None = None,
 ) -> web.Application:
-    """The application, for a server with these host names; `people` finds the users from other machines."""
+    """The application, for a server with these host names.
+
+    On a manager, `connect` makes the client of a user's name and serial number. `usage` is the charts' file.
+    """
     app = web.Application(middlewares=[_explain, _guard], client_max_size=_MOST_BYTES)
     app[VISITORS] = Visitors()
     # Browsers send a host's cookies to all its ports: each dashboard has its own cookie name.
     app[COOKIE] = f"flota-{port}"
     app[_HOSTS] = frozenset(f"{name}:{port}" for name in names)
-    app[PEOPLE] = people
+    app[_USAGE] = usage
     app[TEMPLATES] = environment()
     app[CLUSTER] = Watched(session)
+    app[PEOPLE] = People(app[CLUSTER], connect) if connect is not None else None
+    app[ADDRESSES] = Addresses(app[CLUSTER])
     app[FIGURES] = Figures(session)
     app[PICTURES] = Pictures()
     app[JOBS] = Jobs()
     app.on_response_prepare.append(_add_headers)
     app.cleanup_ctx.append(_work)
-    app.router.add_get("/assets/{mark}/{name}", _asset)
-    app.router.add_get("/enter/{word}", _enter)
+    app.router.add_get("/assets/{mark}/{name}", _asset, name="open.asset")
+    app.router.add_get("/enter/{word}", _enter, name="open.link")
     app.router.add_post("/leave", _leave)
+    entrance.add_to(app)
     for part in (
         overview,
         services,
+        service_page,
+        secret_forms,
+        users,
         newest,
         git_hooks,
         stacks,
@@ -127,7 +157,9 @@ def make_app(
 async def _work(app: web.Application) -> AsyncIterator[None]:
     """Background tasks, while the pages are served."""
     settle_enums()
-    cluster, figures = app[CLUSTER], app[FIGURES]
+    cluster, figures, people, usage = app[CLUSTER], app[FIGURES], app[PEOPLE], app[_USAGE]
+    if usage is not None:
+        await asyncio.to_thread(usage_file.load, figures, usage)
 
     def service_of(task_id: str) -> str:
         task = cluster.tables.tasks.get(task_id)
@@ -139,6 +171,13 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
             tables = cluster.tables
             if not cluster.trouble:
                 figures.forget({*tables.tasks, *tables.services, *tables.nodes})
+
+    async def count() -> None:
+        while True:
+            await asyncio.sleep(STEP - time.time() % STEP)
+            if not cluster.trouble:
+                for service in app[PICTURES].services(cluster.tables):
+                    figures.take_replicas(service.id, service.running, bool(service.routes), time.time())
 
     async def picture() -> None:
         """Create the views before the first visitor asks for them: those of 20,000 tasks take a while."""
@@ -154,14 +193,23 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
         "picture": picture,
         "figures": lambda: figures.run(service_of),
         "forget": forget,
+        "count": count,
         "unused memory": give_back_memory,
     }
+    if people is not None:
+        runs["sessions"] = people.end_streams
+    if usage is not None:
+        runs["usage"] = lambda: usage_file.keep(figures, usage)
     work = [asyncio.create_task(lasting(run, f"dashboard: {name}")) for name, run in runs.items()]
     yield
     for each in work:
         each.cancel()
     await app[JOBS].close()
     await asyncio.gather(*work, return_exceptions=True)
+    if usage is not None:
+        await usage_file.save(figures, usage)
+    if people is not None:
+        await people.close()
 
 
 # --- access control ---------------------------------------------------------------------------------------------------
@@ -170,34 +218,38 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
 @web.middleware
 async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Check host, session and CSRF token."""
-    hosts = request.app[_HOSTS]
+    hosts, people = request.app[_HOSTS], request.app[PEOPLE]
+    if people is not None and people.is_relayed(request) and (route := host_of(request.app[CLUSTER].cluster)):
+        hosts = frozenset((route, f"{route}:443"))
     if request.headers.get("Host", "").lower() not in hosts:
         names = ", ".join(sorted(hosts))
         raise web.HTTPMisdirectedRequest(text=f"This server answers to these names only: {names}\n")
-    kind = request.match_info.route.name
-    if kind in ("hook", "git-hook") or request.match_info.handler in (_asset, _enter):
+    kind = request.match_info.route.name or ""
+    if kind in ("hook", "git-hook"):
         return await handler(request)
-    people = request.app[PEOPLE]
+    if request.method in _CHANGES or "Upgrade" in request.headers:
+        origin = request.headers.get("Origin", "")
+        if origin and origin.lower() != f"{request.scheme}://{request.headers['Host'].lower()}":
+            raise web.HTTPForbidden(text="This comes from another site.\n")
+    if kind.startswith("open."):
+        return await handler(request)
     if people is not None:
         visitor = await people.of(request)
     else:
         visitor = request.app[VISITORS].of(request.cookies.get(request.app[COOKIE], ""))
     if visitor is None:
-        return _closed(request)
+        return closed(request)
     request[VISITOR] = visitor
-    if request.method in _CHANGES or "Upgrade" in request.headers:
-        origin = request.headers.get("Origin", "")
-        if origin and origin.lower() != f"{request.scheme}://{request.headers['Host'].lower()}":
-            raise web.HTTPForbidden(text="This comes from another site.\n")
     if request.method in _CHANGES and not is_right(visitor, str((await request.post()).get("csrf", ""))):
         raise web.HTTPForbidden(text="The page was too old, or not this server's: load it again.\n")
-    return await handler(request)
-
-
-def _closed(request: web.Request) -> web.Response:
-    found = request.app[TEMPLATES].get_template("closed.html")
-    text = found.render(people=request.app[PEOPLE] is not None)
-    return web.Response(text=text, content_type="text/html", status=401)
+    task = asyncio.current_task()
+    if request.method != "GET" or task is None:
+        return await handler(request)
+    visitor.requests.add(task)
+    try:
+        return await handler(request)
+    finally:
+        visitor.requests.discard(task)
 
 
 @web.middleware
@@ -243,7 +295,8 @@ async def _enter(request: web.Request) -> web.StreamResponse:
         if visitors.of(request.cookies.get(name, "")) is not None:
             # The link was opened twice in this browser.
             raise web.HTTPSeeOther("/")
-        return _closed(request)
+        return closed(request)
+    visitor.rights = await _own_rights(request.app[CLUSTER].session)
     first = request.clone(rel_url="/")
     first[VISITOR] = visitor
     response = await overview.overview(first)
@@ -251,9 +304,23 @@ async def _enter(request: web.Request) -> web.StreamResponse:
     return response
 
 
+async def _own_rights(session: Session) -> Rights:
+    """Those of the user who runs this process. All if the managers do not say: they still check each call."""
+    if session.remote:
+        with suppress(grpc.aio.AioRpcError):
+            user = (await session.users.GetCaller(GetCallerRequest(), timeout=5)).user
+            return Rights(user.role, tuple(user.stacks)) if user.name else Rights()
+    return Rights()
+
+
 async def _leave(request: web.Request) -> web.StreamResponse:
+    if (people := request.app[PEOPLE]) is not None:
+        await people.leave(request[VISITOR])
+        response = web.Response(status=303, headers={"Location": "/"})
+        response.del_cookie(SESSION_COOKIE, **entrance.COOKIE_FLAGS)
+        return response
     request.app[VISITORS].leave(request.cookies.get(request.app[COOKIE], ""))
-    response = _closed(request)
+    response = closed(request)
     response.set_status(200)
     response.del_cookie(request.app[COOKIE], path="/")
     return response
@@ -286,7 +353,7 @@ def names_of(certificate: Path) -> list[str]:
 async def serve_people(
     session: Session, listen: str, tls: Path, identity: Identity, ready: Callable[[], Awaitable[None]]
 ) -> None:
-    """Serve users with certificates at HOST:PORT until `ready` returns, from the manager with this identity.
+    """Serve users and front doors at HOST:PORT until `ready` returns, from the manager with this identity.
 
     `tls` has the server's own cert.pem and key.pem. Raises ClientError.
     """
@@ -295,22 +362,38 @@ async def serve_people(
     address = next((peer.address for peer in peers if peer.node_id == identity.node_id), "")
     if not address:
         raise ClientError("this machine is no manager, or does not know yet where it can be reached")
-    people = People(session.host, identity, address)
+    connect = functools.partial(PersonSession, session.host, identity, address)
     try:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        # Webhooks are authorized by their token instead.
-        context.verify_mode = ssl.CERT_OPTIONAL
-        context.load_verify_locations(cadata=identity.root_pem.decode())
-        context.load_cert_chain(tls / "cert.pem", tls / "key.pem")
-        runner = await _runner(make_app(session, int(port), names_of(tls / "cert.pem"), people))
+        context, for_nodes = _tls(tls, identity), _tls(identity.directory, identity)
+
+        def choose(connection: Any, name: str | None, _: object) -> None:
+            # Front doors verify the manager by the cluster's root.
+            if name == MANAGER_NAME:
+                connection.context = for_nodes
+
+        context.sni_callback = choose
+        runner = await _runner(make_app(session, int(port), names_of(tls / "cert.pem"), connect, tls / "usage"))
         try:
             await web.TCPSite(runner, host.strip("[]"), int(port), ssl_context=context).start()
             await ready()
         finally:
             await runner.cleanup()
-            await people.close()
     except (OSError, ValueError, x509.ExtensionNotFound) as error:
         raise ClientError(f"cannot serve {listen} with cert.pem and key.pem of {tls}: {error}") from None
+
+
+def _tls(directory: Path, identity: Identity) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # Webhooks are authorized by their token instead.
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.load_verify_locations(cadata=identity.root_pem.decode())
+    context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
+    return context
+
+
+def _own_usage_file(session: Session) -> Path:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return cache / "flota" / f"usage-{hashlib.sha256(session.host.encode()).hexdigest()[:16]}"
 
 
 async def _runner(app: web.Application) -> web.AppRunner:
@@ -329,7 +412,7 @@ async def serve(session: Session, port: int, ready: Callable[[str, Visitors], Aw
         listener.close()
         raise ClientError(f"cannot listen on 127.0.0.1:{port}: {error.strerror} (--port takes another one)") from None
     port = listener.getsockname()[1]
-    app = make_app(session, port)
+    app = make_app(session, port, usage=_own_usage_file(session))
     runner = await _runner(app)
     try:
         await web.SockSite(runner, listener).start()

@@ -20,8 +20,9 @@ from flota.client.stacks.followed import followed, shown
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
-from flota.dashboard.pages import CLUSTER, PICTURES, session_of, show
+from flota.dashboard.pages import CLUSTER, PICTURES, session_of, show, visitor_of
 from flota.dashboard.pictures import ServicePicture
+from flota.specs.dashboard import host_of
 from flota.specs.errors import BadValue
 from flota.stacks.compose.files import without_files
 from flota.stacks.compose.loading import Source, load
@@ -60,7 +61,11 @@ async def stacks(request: web.Request) -> web.StreamResponse:
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        return {"stacks": grouped(app[PICTURES].services(app[CLUSTER].tables))}
+        found = grouped(app[PICTURES].services(app[CLUSTER].tables))
+        return {
+            "stacks": visitor_of(request).rights.own_first(found, lambda each: each[0]),
+            "git": {name: shown(one) for name, one in app[CLUSTER].storage.followed.items()},
+        }
 
     return await show(request, "stacks.html", make)
 
@@ -81,6 +86,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "name": name,
             "services": services,
             "job": job,
+            "route": host_of(app[CLUSTER].cluster),
             "git": from_git and {"spec": from_git.spec, "output": from_git.status.build_output, **shown(from_git)},
             "revisions": [
                 {
@@ -133,7 +139,7 @@ async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
 @routes.get("/new-stack")
 async def new(request: web.Request) -> web.StreamResponse:
     """Create a stack."""
-    return await _page(request, Draft("", EXAMPLE, new=True))
+    return await _page(request, Draft(request.query.get("name", ""), EXAMPLE, new=True))
 
 
 @routes.get("/stacks/{name}/edit")

@@ -1,4 +1,4 @@
-"""The cluster's homes of volumes and its backups. The Watch stream lacks them, so the dashboard asks regularly."""
+"""The cluster's homes of volumes, backups and followed stacks. The Watch stream lacks them, so they are polled."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from google.protobuf.empty_pb2 import Empty
 
+from flota.client.stacks.followed import followed
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import VolumeHome
 from flota.v1.volume_copies_pb2 import ListHomesRequest
 
@@ -26,6 +28,7 @@ class Storage:
     homes: list[VolumeHome] = field(default_factory=list)
     backups: list[BackupStatus] = field(default_factory=list)
     targets: list[BackupTarget] = field(default_factory=list)
+    followed: dict[str, FollowedStack] = field(default_factory=dict)
 
 
 async def read_storage(session: Session) -> Storage:
@@ -34,6 +37,7 @@ async def read_storage(session: Session) -> Storage:
         await _listed(session.volume_copies.ListHomes(ListHomesRequest(), timeout=_CALL_SECONDS), "homes"),
         await _listed(session.backups.ListBackupStatuses(Empty(), timeout=_CALL_SECONDS), "statuses"),
         await _listed(session.backups.ListBackupTargets(Empty(), timeout=_CALL_SECONDS), "targets"),
+        await followed(session),
     )
 
 

@@ -13,7 +13,7 @@ from flota.client.human import natural, seconds_of
 from flota.dashboard.actions import JOBS, Job, done
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
-from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.dashboard.pages import CLUSTER, session_of, show, visitor_of
 from flota.dashboard.resources import tabs, used_by
 from flota.specs.backup_status import state, subject
 from flota.stacks.translation.names import NAMESPACE
@@ -71,7 +71,11 @@ async def backups(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         rows = [_backup_row(status, cluster) for status in cluster.storage.backups]
-        return {"kind": "backups", "kinds": tabs(cluster), "backups": rows, "targets": cluster.storage.targets}
+        # An operator may back up the volumes of the services that are theirs.
+        rights, stacks = visitor_of(request).rights, {row.name: row.stack for row in volume_rows(cluster)}
+        own = {name for name, stack in stacks.items() if rights.change(stack)}
+        shown = {"backups": rows, "targets": cluster.storage.targets, "own": own}
+        return {"kind": "backups", "kinds": tabs(cluster), **shown}
 
     return await show(request, "backups.html", make)
 

@@ -20,8 +20,10 @@ from flota.door.certificates import crt_list, is_covered, names_of, usable
 from flota.door.files import Files, digest
 from flota.door.frontends import ASKING, asking, frontends, inner_socket, section
 from flota.door.model import State, Target
+from flota.door.relay import MOST_CONNECTIONS, RELAY
+from flota.door.servers import INNER
 from flota.door.steps import SECURE, Steps, auth_backend, clients
-from flota.v1.front_door import BY_SERVER_NAME, USUAL_PORT, place_of
+from flota.v1.front_door import BY_SERVER_NAME, DASHBOARD, USUAL_PORT, place_of
 from flota.v1.route_order import resolution_of
 from flota.v1.routes_pb2 import HttpRoute
 
@@ -36,6 +38,13 @@ _HEAVIEST = 256
 _FORGED = "x-forwarded-(prefix|uri|method|server|scheme|tls-.*)|x-scheme"
 # Other spellings of these and of the frontend's own, such as X_Forwarded_For.
 _MISSPELLED = "(?=.*[^a-z0-9-])x[^a-z0-9](forwarded[^a-z0-9].*|real[^a-z0-9]ip|scheme)"
+# A connection for each request: an idle one could lead to a manager that has died since.
+_DASHBOARD_BACKEND = (
+    f"http-request redirect scheme https code 308 unless {SECURE}",
+    "http-request disable-l7-retry unless { method GET HEAD }",
+    "option http-server-close",
+    f"server {INNER} abns@{RELAY} maxconn {MOST_CONNECTIONS}",
+)
 _HEAD = """\
 # Written by flota; changes are lost.
 global
@@ -125,6 +134,8 @@ def configuration(state: State, directory: Path, owner: str, versions: Collectio
         steps = Steps(f"{target.service} {route.router.name or name}", files, userlists)
         if route.protocol in BY_SERVER_NAME:
             backends[name] = section(f"backend {name} from raw", _tcp_backend(route, files))
+        elif target.service_id == DASHBOARD:
+            backends[name] = section(f"backend {name}", _DASHBOARD_BACKEND)
         else:
             lines = _backend(name, target, is_covered(route.host, names), steps, files)
             backends[name] = section(f"backend {name}", lines)

@@ -7,7 +7,7 @@ HAProxy runs while any service has a route. Which tasks are ready is decided by 
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -25,10 +25,11 @@ from flota.door.listening import Probes
 from flota.door.metrics import DoorMetrics, statistics
 from flota.door.model import Model, State, Target
 from flota.door.proxy import MISSING, Proxy, installed, owner, refusal
+from flota.door.relay import Relay
 from flota.door.sleeping import Sleepers
 from flota.door.traffic import Traffic
 from flota.v1.dispatcher_pb2 import AssignmentChange
-from flota.v1.front_door import PORTS, place_of
+from flota.v1.front_door import DASHBOARD, PORTS, place_of
 
 T = TypeVar("T")
 _log = structlog.get_logger("door")
@@ -77,8 +78,13 @@ class Door:
         on_change: Callable[[], None] = lambda: None,
         logs: Path | None = None,
         node_id: str = "",
+        identity: Path = Path(),
+        managers: Callable[[], Sequence[str]] = list,
     ) -> None:
-        """`on_change` is called when `trouble` has changed; `logs` is where access logs are kept."""
+        """`on_change` is called when `trouble` has changed; `logs` is where access logs are kept.
+
+        `identity` and `managers` are for the dashboard's route (relay.py).
+        """
         self._network = network
         self._on_change = on_change
         self._model = Model(node_id)
@@ -92,6 +98,7 @@ class Door:
         # Those of the services that sleep.
         self.sleepers = Sleepers(directory / "admin", network.inside, lambda: self._proxy.pid)
         self.traffic = Traffic(directory / "admin", lambda: self._proxy.pid)
+        self._relay = Relay(network.inside, identity, managers)
         self._probes = Probes(network.inside, self._wake.set)
         # Tasks of this node → the port that a route leads to and their program does not listen on.
         self.silent_ports: dict[str, int] = {}
@@ -149,6 +156,7 @@ class Door:
         finally:
             self.sleepers.close()
             self._probes.close()
+            self._relay.close()
 
     async def _reconcile_always(self) -> None:
         while True:
@@ -186,6 +194,7 @@ class Door:
         await self._maintain_log(state)
         if not state.targets:
             await self.sleepers.take((), 0)
+            self._relay.close()
             self._watch(())
             self._set_faults({})
             if self._is_open:
@@ -205,6 +214,8 @@ class Door:
         if place is None:
             raise HAProxyError("the ingress network has not arrived on this node yet")
         await self.sleepers.take(state.targets, place.inode)
+        dashboard = next((one.route.port for one in state.targets if one.service_id == DASHBOARD), 0)
+        await self._relay.take(dashboard, place.inode)
         self._watch(state.targets)
         state = replace(state, targets=tuple(map(self._only_listening, state.targets)))
         state = replace(state, time=last_change(state.certificates, time.time()))

@@ -11,8 +11,9 @@ from typing import NamedTuple
 from flota.door.admin import HAProxyError, ask
 from flota.door.configuration import backend_name
 from flota.door.model import Target
-from flota.v1.front_door import BY_SERVER_NAME
+from flota.v1.front_door import BY_SERVER_NAME, place_of
 from flota.v1.load_pb2 import ReportLoadRequest
+from flota.v1.tasks_pb2 import RouteStats, StatsResponse
 
 _ANSWERS = ("hrsp_1xx", "hrsp_2xx", "hrsp_3xx", "hrsp_4xx", "hrsp_5xx", "hrsp_other")
 
@@ -43,6 +44,20 @@ def counters(statistics: str, backends: Iterable[str]) -> Iterator[tuple[tuple[s
         )
 
 
+def route_counters(statistics: str, targets: Iterable[Target]) -> list[RouteStats]:
+    """By service and route, from `show stat` of backends. Routers of labels may share a host and path."""
+    by_backend = {backend_name(one.route, one.service): one for one in targets}
+    found: dict[tuple[str, str], RouteStats] = {}
+    for row in csv.DictReader(statistics.removeprefix("# ").splitlines()):
+        if (target := by_backend.get(row["pxname"])) is not None and (requests := _sum(row, *_ANSWERS)):
+            key = target.service_id, place_of(target.route)
+            stats = found.setdefault(key, RouteStats(service_id=key[0], route=key[1]))
+            stats.requests += requests
+            stats.errors += _sum(row, "hrsp_5xx")
+            stats.latency_seconds = max(stats.latency_seconds, _sum(row, "rtime") / 1000)
+    return list(found.values())
+
+
 def _sum(row: Mapping[str, str], *columns: str) -> int:
     return sum(int(row[column] or 0) for column in columns)
 
@@ -54,6 +69,7 @@ class Traffic:
         """`admin` is HAProxy's socket, `process` its newest process."""
         self._admin, self._process = admin, process
         self._targets: dict[str, Target] = {}
+        self._routed: list[Target] = []
         # Canaries stay known as such for the reading after their removal.
         self._canaries: set[str] = set()
         # The last reading: its process, the backends that it covered, and their counters.
@@ -67,7 +83,8 @@ class Traffic:
 
     def take(self, targets: Iterable[Target]) -> None:
         """Set the current routes."""
-        measured = (one for one in targets if one.measured and one.route.protocol not in BY_SERVER_NAME)
+        self._routed = [one for one in targets if one.route.protocol not in BY_SERVER_NAME]
+        measured = (one for one in self._routed if one.measured)
         self._targets = {backend_name(one.route, one.service): one for one in measured}
         self._canaries.update(*(one.canaries for one in self._targets.values()))
         if self._targets:
@@ -85,6 +102,18 @@ class Traffic:
             return []
         # While one process takes over from another, the answer could be of either.
         return self.count(process, answer) if process == self._process() else []
+
+    async def of_routes(self) -> StatsResponse:
+        """The counters of all routes that have had requests, measured or not; empty if HAProxy does not answer."""
+        process = self._process()
+        try:
+            # Backends only: they also count what no task has answered.
+            answer = await ask(self._admin, "show stat -1 2 -1") if self._routed else ""
+        except HAProxyError:
+            return StatsResponse()
+        if process != self._process():
+            return StatsResponse()
+        return StatsResponse(door_process=process, routes=route_counters(answer, self._routed))
 
     def count(self, process: int, statistics: str) -> list[ReportLoadRequest.Requests]:
         """`read` without the reading."""

@@ -83,7 +83,8 @@ class Dashboard:
 
     async def apply(self, wanted: DashboardConfig) -> None:
         """Serve as this says, or no longer."""
-        if wanted == self._wanted:
+        # The process follows the other settings by itself.
+        if wanted.port == self._wanted.port:
             return
         self._wanted = wanted
         serving, self._serving = self._serving, None

@@ -156,6 +156,7 @@ def socket_server(node: Node) -> grpc.aio.Server:
                     "VolumeMoves",
                     "Users",
                     "Audit",
+                    "Sessions",
                 ),
                 lambda: node.require_manager().channel,
                 _GONE.format("manager"),

@@ -2,13 +2,13 @@
 
 import asyncio
 import datetime
-import re
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from typing import Any
 
 from flota.manager.access import invitations, user_certificates
 from flota.manager.access.owners import current_rights
+from flota.manager.access.sessions import end_sessions
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.ca.certificates import MINIMUM_NODE_LIFE
 from flota.manager.ca.service import roots_of
@@ -20,6 +20,7 @@ from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.auth.rights import RECORDED, check_call_here
 from flota.rpc.contract import methods
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from flota.specs.dashboard import USER_NAME
 from flota.specs.ownership import HOOK_USER
 from flota.v1 import users_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
@@ -48,7 +49,6 @@ from flota.v1.users_pb2 import (
     UserRole,
 )
 
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
 # Users, at most: they are all stored in the cluster object.
 MOST = 1000
 # Seconds for which the audit record of a machine's own call waits for its result. A later failure is another record.
@@ -124,6 +124,8 @@ class Users(users_pb2_grpc.UsersServicer):
                 _check_new(request.name, request.role, request.stacks)
                 user = _add(cluster, request.name, request.role, request.stacks, now)
                 user.serial = secrets.token_hex(16)
+            elif user.subject:
+                raise FailedPrecondition(f"user {user.name} logs in by single sign-on, and cannot be invited")
             elif (request.role or request.stacks) and (request.role, set(request.stacks)) != (
                 user.role,
                 set(user.stacks),
@@ -165,9 +167,14 @@ class Users(users_pb2_grpc.UsersServicer):
             if request.name not in cluster.users:
                 raise NotFound(f"user {request.name} not found")
             user = cluster.users[request.name]
+            if user.subject:
+                raise FailedPrecondition(f"user {user.name} has the role of groups: flota dashboard --oidc-group")
+            before = user.role, list(user.stacks)
             user.role = request.role or user.role
             user.stacks[:] = sorted(_updated_stacks(user, request))
             _check_rights(user.role, user.stacks)
+            if (user.role, list(user.stacks)) != before:
+                end_sessions(cluster, [user.name])
             tx.update(cluster)
             return UpdateUserResponse(user=_shown(user))
 
@@ -222,6 +229,7 @@ class Users(users_pb2_grpc.UsersServicer):
             if request.name not in cluster.users:
                 raise NotFound(f"user {request.name} not found")
             del cluster.users[request.name]
+            end_sessions(cluster, [request.name])
             remove_webhooks(tx, HOOK_USER, request.name)
             tx.update(cluster)
 
@@ -265,7 +273,7 @@ def _certificate_life(request: CreateUserRequest | CertifyUserRequest) -> dateti
 
 
 def _check_new(name: str, role: "UserRole.ValueType", stacks: Sequence[str]) -> None:
-    if not _NAME.fullmatch(name):
+    if not USER_NAME.fullmatch(name):
         raise InvalidArgument.of("name", name, "letters, digits, _ . @ and -, up to 63, are allowed")
     _check_rights(role, stacks)
 

@@ -10,6 +10,7 @@ from flota.manager.ca import rotation
 from flota.manager.control.base import ControlBase
 from flota.manager.control.redaction import shown_cluster
 from flota.manager.controllers.addresses.grants import fits
+from flota.manager.operations.dashboard import admit_dashboard
 from flota.manager.operations.operation import check_version
 from flota.manager.operations.registries import check_policy_known
 from flota.manager.operations.rules import check_cluster_spec
@@ -91,6 +92,7 @@ class ClusterCalls(ControlBase):
                 # Clients that do not know it leave it out.
                 changed.spec.volume_on_loss = request.spec.volume_on_loss or stored.spec.volume_on_loss
                 changed.spec.node_tunnels = request.spec.node_tunnels or stored.spec.node_tunnels
+                admit_dashboard(tx, changed, stored)
                 _rotate_root(changed, request.spec.ca, stored.spec.ca, now)
             if request.HasField("subnets"):
                 change_subnets(tx, changed, request.subnets)

@@ -76,7 +76,7 @@ def shown_secret(secret: Secret) -> Secret:
 
 
 def shown_cluster(cluster: Cluster) -> Cluster:
-    """Without the root's key, the join tokens and the unlock key."""
+    """Without the root's key, the join tokens, the unlock key, and the dashboard's sessions and secret."""
     copy = Cluster()
     copy.CopyFrom(cluster)
     copy.root_ca.private_key = b""
@@ -86,6 +86,9 @@ def shown_cluster(cluster: Cluster) -> Cluster:
     copy.unlock_key = b""
     for user in copy.users.values():
         hide_invitation(user)
+    copy.ClearField("sessions")
+    if copy.spec.dashboard.sign_on.client_secret:
+        copy.spec.dashboard.sign_on.client_secret = ""
     return copy
 
 

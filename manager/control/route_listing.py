@@ -8,6 +8,7 @@ from flota.manager.control.base import ControlBase
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.operations.routes import catalog_of
 from flota.specs.constraints import node_fits
+from flota.specs.dashboard import as_service
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
 from flota.specs.syntax.traefik import traefik_labels
@@ -24,7 +25,8 @@ class Routes(ControlBase):
         catalog, answer = catalog_of(store), ListRoutesResponse()
         constraints = store.cluster.spec.front_door_constraints if store.cluster is not None else ()
         doors = [node for node in store.nodes if node_fits(constraints, node)]
-        for service in [one for one in store.services if one.spec.routes or traefik_labels(one.spec)]:
+        services = (*store.services, as_service(store.cluster))
+        for service in [one for one in services if one.spec.routes or traefik_labels(one.spec)]:
             routes = resolve(service, catalog)
             warnings = route_warnings(service, routes, catalog) + label_warnings(service, routes, catalog)
             warnings += outdated_nodes(doors, service.spec)

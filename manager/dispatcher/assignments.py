@@ -34,6 +34,7 @@ from flota.manager.dispatcher.peers import (
 )
 from flota.manager.dispatcher.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
+from flota.specs.dashboard import as_service
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
@@ -96,6 +97,7 @@ class Assignments:
         self._able: set[str] = set()
         self._doors = FrontDoors(self._hold, self._release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
+        self._dashboard = as_service(None)
 
     def begin(self) -> Iterator[None]:
         """Take over what there is, step by step. What happens between two steps is to be noted afterwards."""
@@ -119,6 +121,7 @@ class Assignments:
         for service in self._tables.services:
             self._set_service(service)
             yield
+        self._set_service(self._dashboard)
         for task in self._tables.tasks:
             self._set_task(None, task)
             yield
@@ -195,6 +198,7 @@ class Assignments:
                     self._set_node(node, removed)
                 case Cluster() as cluster:
                     affected |= self._doors.routed if self._set_cluster(cluster) else set()
+                    self._set_service(self._dashboard)
                 case Service() as service:
                     now = Service(id=service.id) if removed else service
                     affected |= self._doors.note_service(now)
@@ -357,7 +361,7 @@ class Assignments:
             self._ingress = network.id
         else:
             return
-        for service in self._tables.services:
+        for service in (*self._tables.services, self._dashboard):
             self._set_service(service)
 
     def _set_publishing(self, service: Service, is_so: bool) -> None:
@@ -397,6 +401,7 @@ class Assignments:
             for node in self._tables.nodes:
                 if node.id in self._endpoints:
                     self._set_node(node, removed=False)
+        self._dashboard = as_service(cluster)
         if self._doors.set_constraints(cluster.spec.front_door_constraints):
             for node in self._tables.nodes:
                 self._set_door(node)

@@ -81,6 +81,7 @@ class Rounds:
 
     async def _one(self, node_id: str) -> None:
         request = StatsRequest(tasks=self._wanted.get(node_id, ()), stream=self._request.stream)
+        request.routes = self._request.routes
         if self._request.HasField("interval"):
             request.interval.CopyFrom(self._request.interval)
         try:

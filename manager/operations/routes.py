@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.store import Store, Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
+from flota.specs.dashboard import host_of
 from flota.specs.routing import earlier_releases
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
@@ -35,6 +36,9 @@ def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> No
     _check_newest(tx, spec)
     for route in spec.routes:
         _check_named(tx, route)
+    for host in filter(None, map(host_of, tx.clusters)):
+        if any(route.host == host for route in spec.routes):
+            raise AlreadyExists(f"host {host} of service {spec.annotations.name} leads to the dashboard already")
     asked: dict[str, list[HttpRoute]] = {}
     for route in spec.routes:
         asked.setdefault(place_of(route), []).append(route)

@@ -57,3 +57,11 @@ fetch_conda rclone rclone rclone
 fetch_conda oauth2-proxy oauth2-proxy oauth2-proxy=7
 fetch_conda sops sops go-sops
 fetch_conda compose docker-compose docker-compose
+
+# An OpenID provider, with packages of its own.
+if [ ! -x .cache/canaille/bin/canaille ]; then
+  say "fetching Canaille, for tests"
+  { tools/setup/uv.sh && .cache/uv/bin/uv venv --quiet --clear --no-python-downloads .cache/canaille \
+    && .cache/uv/bin/uv pip install --quiet --python .cache/canaille 'canaille[front,oidc]==0.3.6' 'authlib==1.10.*'; } \
+    >/dev/null 2>&1 || say "canaille cannot be had"
+fi

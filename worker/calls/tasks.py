@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from typing import Any, Protocol
 
 from flota.base.background import cancel
+from flota.door.traffic import Traffic
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import tasks_pb2_grpc
 from flota.v1.objects_pb2 import Task
@@ -59,9 +60,11 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         tasks: Callable[[], KnownTasks | None],
         node_id: Callable[[], str],
         record_event: Callable[[str, Task, Mapping[str, str]], None],
+        traffic: Callable[[], Traffic | None] = lambda: None,
     ) -> None:
         """`tasks` gives None while the machine is in no cluster; `record_event` gets each event of a container."""
         self._record_event = record_event
+        self._traffic = traffic
         self._runtime = runtime
         self._tasks = tasks
         self._node_id = node_id
@@ -163,7 +166,10 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
             figures = await self._runtime.usage(list(names))
             for task_id, one in figures.items():
                 one.node_id, one.name = self._node_id(), names[task_id]
-            yield StatsResponse(node_id=self._node_id(), tasks=figures.values())
+            answer = StatsResponse(node_id=self._node_id(), tasks=figures.values())
+            if request.routes and (traffic := self._traffic()) is not None:
+                answer.MergeFrom(await traffic.of_routes())
+            yield answer
             if not request.stream:
                 return
             await asyncio.sleep(max(_LEAST_INTERVAL, interval))

@@ -1,30 +1,167 @@
-"""`flota dashboard`."""
+"""`flota dashboard`: serves it on this machine, or sets the route at which the managers serve it."""
 
 from __future__ import annotations
 
+from typing import IO, TYPE_CHECKING, Any
+
 import click
 
+from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
+
+if TYPE_CHECKING:
+    from flota.v1.objects_pb2 import Cluster
+    from flota.v1.specs_pb2 import SignOnConfig
 
 
 @click.command(
     "dashboard",
     cls=Command,
-    examples=["flota dashboard", "flota dashboard --port 8640 --no-browser"],
+    examples=[
+        "flota dashboard",
+        "flota dashboard --port 8640 --no-browser",
+        "flota dashboard --route admin.example.com",
+        "flota dashboard --oidc-issuer https://id.example.com --oidc-client flota --oidc-group ops=admin",
+    ],
 )
 @click.option("--port", type=click.IntRange(0, 65535), default=0, help="Port on 127.0.0.1 (default: any free one).")
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
+@click.option("--route", metavar="HOST", help="Have the front door serve it at this host from now on ('' = no longer).")
+@click.option("--link", is_flag=True, help="Print a link that logs you in at that host.")
+@click.option("--oidc-issuer", metavar="URL", help="OpenID Connect provider for single sign-on there ('' = none).")
+@click.option("--oidc-client", metavar="ID", help="The dashboard's client id at the provider.")
+@click.option(
+    "--oidc-secret-file", type=click.File(), metavar="FILE", help="File with the client's secret (- = stdin)."
+)
+@click.option(
+    "--oidc-group",
+    multiple=True,
+    metavar="GROUP=ROLE[:STACK,…]",
+    help="The role of a group's members; can be repeated, replaces the current ones.",
+)
+@click.option("--oidc-claim", metavar="NAME", help="The claim that has a user's groups (default: groups).")
+@click.option(
+    "--oidc-scope", multiple=True, metavar="SCOPE", help="Ask for these instead of profile, email and groups."
+)
+@click.option("--oidc-root", type=click.File(), metavar="FILE", help="PEM of the root of the provider's certificate.")
 @talks
-async def dashboard(session: Session, port: int, no_browser: bool) -> None:
+async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool, **settings: Any) -> None:
     """Serve a web page that shows and manages the cluster, until Ctrl-C.
 
     It is reachable only from this machine, and only with the one-time link that the command prints. Press Enter for a
-    new link.
+    new link. With --route the managers serve it to all users instead, who enter by an invitation or by single sign-on.
     """
-    from flota.base.logging import configure
-    from flota.dashboard.opening import links
-    from flota.dashboard.serving import serve
+    is_setting = any(value not in (None, ()) for value in settings.values())
+    if port and (is_setting or link):
+        raise BadFlag("--port is for a dashboard on this machine; the managers' port is swarm update --dashboard")
+    if is_setting:
+        await _configure(session, settings)
+    if link:
+        from flota.v1.sessions_pb2 import CreateLinkRequest
 
-    configure("dashboard")
-    await serve(session, port, links(no_browser))
+        click.echo((await session.sessions.CreateLink(CreateLinkRequest())).url)
+    if not is_setting and not link:
+        from flota.base.logging import configure
+        from flota.dashboard.opening import links
+        from flota.dashboard.serving import serve
+
+        configure("dashboard")
+        await serve(session, port, links(no_browser))
+
+
+async def _configure(session: Session, settings: dict[str, Any]) -> None:
+    from flota.client.retry import retry_on_conflict
+    from flota.specs.dashboard import LEVEL, USUAL_PORT
+    from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
+
+    for name in ("oidc_secret_file", "oidc_root"):
+        settings[name] = _text_of(settings[name])
+
+    async def once() -> Cluster:
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        if cluster.feature_level < LEVEL:
+            raise CommandFailed(
+                f"a route of the dashboard needs feature level {LEVEL}, and the swarm has {cluster.feature_level}: "
+                "upgrade flota on all managers"
+            )
+        config = cluster.spec.dashboard
+        if settings["route"] is not None:
+            config.route = settings["route"].lower()
+            config.port = (config.port or USUAL_PORT) if config.route else config.port
+        if settings["oidc_issuer"] == "":
+            config.ClearField("sign_on")
+        elif any(value not in (None, ()) for name, value in settings.items() if name != "route"):
+            if not config.route:
+                raise BadFlag("single sign-on needs the dashboard's route: add --route HOST")
+            _set_sign_on(config.sign_on, settings)
+        await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
+        return cluster
+
+    await _report(session, await retry_on_conflict(once))
+
+
+def _text_of(file: IO[str] | None) -> str | None:
+    try:
+        return file.read(1 << 17).strip() if file is not None else None
+    except UnicodeDecodeError:
+        raise BadFlag(f"{file.name if file else ''} is no text") from None
+
+
+def _set_sign_on(config: SignOnConfig, settings: dict[str, Any]) -> None:
+    """Settings that are not given stay."""
+    from flota.specs.dashboard import parse_group
+    from flota.specs.errors import BadValue
+
+    fields = {
+        "issuer": "issuer",
+        "client": "client_id",
+        "secret_file": "client_secret",
+        "claim": "claim",
+        "root": "root",
+    }
+    for flag, field in fields.items():
+        if settings[f"oidc_{flag}"] is not None:
+            setattr(config, field, settings[f"oidc_{flag}"])
+    if settings["oidc_scope"]:
+        config.scopes[:] = filter(None, settings["oidc_scope"])
+    if settings["oidc_group"]:
+        del config.groups[:]
+        try:
+            config.groups.extend(map(parse_group, settings["oidc_group"]))
+        except BadValue as error:
+            raise BadFlag(error.of("--oidc-group")) from None
+
+
+async def _report(session: Session, cluster: Cluster) -> None:
+    from flota.client.site_certificates import certificate_for
+    from flota.specs.dashboard import CALLBACK
+    from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest
+
+    spec = cluster.spec
+    host, port = spec.dashboard.route, spec.dashboard.port
+    if not host or not port:
+        still = f" Managers still serve it on port {port} (flota swarm update --dashboard 0)." if port else ""
+        click.echo(f"The dashboard has no route.{still}")
+        return
+    click.echo(f"The dashboard is at https://{host}; the front doors reach it on port {port} of the managers.")
+    if certificate_for(await session.control.ListRoutes(ListRoutesRequest()), host) is None:
+        is_internal = any(f".{host}".endswith(f".{domain}") for domain in spec.internal_domains)
+        if host in cluster.certificate_retries:
+            session.warn(f"{host} has no certificate yet: {cluster.certificate_retries[host].reason}")
+        elif is_internal or spec.acme.email or spec.acme.server:
+            click.echo("It answers once its certificate has been issued: flota route ls")
+        else:
+            session.warn(
+                f"it does not answer until {host} has a certificate: flota swarm update --acme-email ADDRESS, "
+                "--internal-domain DOMAIN, or add your own"
+            )
+    for node in (await session.control.ListNodes(ListNodesRequest())).nodes:
+        if node.description.door_trouble:
+            session.warn(
+                f"the front door does not answer on {node.description.hostname}: {node.description.door_trouble}"
+            )
+    if spec.dashboard.sign_on.issuer:
+        click.echo(f"The provider must allow the redirect URI https://{host}{CALLBACK}")
+    else:
+        click.echo("To let somebody in: flota user invite NAME --role viewer")

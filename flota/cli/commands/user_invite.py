@@ -49,6 +49,8 @@ async def invite(
     It works once. Invite a user again for another machine, or after a certificate has ended.
     """
     from flota.client.invitations import Invitation
+    from flota.specs.dashboard import invitation_url
+    from flota.v1.control_pb2 import GetClusterRequest
     from flota.v1.users_pb2 import InviteUserRequest
 
     request = InviteUserRequest(name=name, role=_role(role), stacks=stacks, life=duration_of(expires))
@@ -56,6 +58,8 @@ async def invite(
     click.echo(Invitation(answer.root_digest, answer.secret, managers_for_others(session, managers, answer.managers)))
     end = f"{answer.user.invitation.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC"
     click.echo(f"Send it to {name} alone. It works once, until {end}: flota context add NAME INVITATION", err=True)
+    if url := invitation_url((await session.control.GetCluster(GetClusterRequest())).cluster, answer.secret):
+        click.echo(f"Or, for the dashboard in a browser: {url}", err=True)
 
 
 @click.command(

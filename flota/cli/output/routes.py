@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from urllib.parse import urlsplit
@@ -12,7 +11,7 @@ from urllib.parse import urlsplit
 from flota.cli.failures import CommandFailed
 from flota.cli.session import Session
 from flota.client.errors import status_of
-from flota.rpc.auth.site_certificates import Summary, preference, wildcard_of
+from flota.client.site_certificates import certificate_for
 from flota.specs.routing.matching import Request, route_for, tls_for
 from flota.specs.syntax.routes import PROTOCOLS
 from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest, ListRoutesResponse
@@ -40,13 +39,7 @@ class Listing:
 
     def certificate(self, host: str) -> ListRoutesResponse.Certificate | None:
         """The one that visitors get."""
-        fitting = {
-            Summary(tuple(one.names), one.valid_from.seconds, one.expires_at.seconds): one
-            for one in self.answer.certificates
-            if host in one.names or wildcard_of(host) in one.names
-        }
-        now = time.time()
-        return fitting[max(fitting, key=lambda one: preference(one, host, now))] if fitting else None
+        return certificate_for(self.answer, host)
 
 
 async def listing(session: Session) -> Listing:

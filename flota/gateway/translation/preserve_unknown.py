@@ -32,8 +32,10 @@ def keep_swarm_unknown_to_docker(asked: ClusterSpec, given: Fields, stored: Clus
         asked.front_door_constraints[:] = stored.front_door_constraints
     if not given.has("EncryptNetworks"):
         asked.encryption.encrypt_networks = stored.encryption.encrypt_networks
-    if not given.has("DashboardPort") and stored.HasField("dashboard"):
+    if stored.HasField("dashboard"):
+        port = asked.dashboard.port if given.has("DashboardPort") else stored.dashboard.port
         asked.dashboard.CopyFrom(stored.dashboard)
+        asked.dashboard.port = port
     if not given.has("AllowedRegistries"):
         asked.allowed_registries[:] = stored.allowed_registries
     if not given.has("RegistryMirrors"):

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from ipaddress import ip_interface
 
 from flota.specs import constraints
+from flota.specs.dashboard import check_dashboard
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.rules.images import check_insecure_registry, check_mirror, check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
@@ -63,6 +64,8 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     if spec.dashboard.port > MOST_PORTS:
         port = str(spec.dashboard.port)
         raise SpecError.of("dashboard.port", "dashboard port", port, f"allowed is 1 to {MOST_PORTS}")
+    with within("dashboard"):
+        check_dashboard(spec.dashboard)
     for field, registries, check in (
         ("allowed_registries", spec.allowed_registries, check_registry),
         ("registry_mirrors", spec.registry_mirrors, check_mirror),

@@ -26,6 +26,7 @@ from flota.manager.store import WatchClosed
 from flota.rpc.auth.callers import Caller
 from flota.rpc.auth.site_certificates import ByHost, is_valid
 from flota.rpc.errors import InvalidArgument
+from flota.specs.dashboard import as_service
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.front_door import AUTHORITY, CERTIFICATE, CHALLENGE, PURPOSE
 from flota.v1.objects_pb2 import Cluster
@@ -132,7 +133,8 @@ class CertificateLoop:
             certificate, mark, key = secret.spec.data.partition(b"-----BEGIN PRIVATE")
             found = Authority(certificate, mark + key)
             authority = found if found.is_for(domains, _moment(now)) else None
-        hosts = hosts_of(self._store.services, wildcards=True) if domains or settings or certificates else []
+        routed = (*self._store.services, as_service(cluster))
+        hosts = hosts_of(routed, wildcards=True) if domains or settings or certificates else []
         internal = [host for host in hosts if is_internal(host, domains)]
         if settings is None:
             return _View(now, cluster, None, authority, hosts, internal, [], certificates, {})

@@ -17,6 +17,7 @@ from flota.manager.store import Store, StoreError, Transaction, WatchClosed
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.constraints import node_fits
+from flota.specs.dashboard import as_service
 from flota.v1.dispatcher_pb2 import RenewAddressesRequest, RenewAddressesResponse
 from flota.v1.dispatcher_pb2_grpc import FloatingAddressesServicer
 from flota.v1.floating_addresses import LEASE
@@ -123,7 +124,7 @@ class FloatingAddresses(FloatingAddressesServicer):
         if cluster is None or not (cluster.spec.floating_addresses or cluster.floating_addresses or known):
             return None
         staying = [node for node in self._store.nodes if _stays(node)]
-        if any(service.spec.routes for service in self._store.services):
+        if any(service.spec.routes for service in (*self._store.services, as_service(cluster))):
             staying = _with_doors(staying, cluster)
         self._heard = {id: at for id, at in self._heard.items() if now - at < LEASE}
         nodes = {

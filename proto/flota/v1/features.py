@@ -22,6 +22,7 @@
 |   | moves of volumes
 |   | other address pools, and renumbered networks
 |   | whether tunnels between nodes are required
+|   | the dashboard's route, single sign-on and sessions |
 |   | which nodes have fetched the images of an update; images that only one node has
 |   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
 |   | release commands, canaries and autoscaling |

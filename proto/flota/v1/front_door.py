@@ -74,3 +74,7 @@ def users_of(data: bytes) -> list[str]:
     """The lines of an htpasswd file that say something."""
     lines = (line.strip() for line in data.decode(errors="replace").splitlines())
     return [line for line in lines if line and not line.startswith("#")]
+
+
+# In the place of a service's id and name, for the route of the dashboard. No service can be called so.
+DASHBOARD = "(dashboard)"

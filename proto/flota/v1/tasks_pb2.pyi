@@ -493,8 +493,11 @@ class StatsRequest(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     STREAM_FIELD_NUMBER: _builtins.int
     INTERVAL_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
     stream: _builtins.bool
     """Go on, one round each interval, until the caller goes. Otherwise one round."""
+    routes: _builtins.bool
+    """Also the requests that each node's front door has answered."""
     @_builtins.property
     def tasks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty = all that run, also those that come later."""
@@ -509,14 +512,51 @@ class StatsRequest(_message.Message):
         tasks: _abc.Iterable[_builtins.str] | None = ...,
         stream: _builtins.bool = ...,
         interval: _duration_pb2.Duration | None = ...,
+        routes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "stream", b"stream", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "routes", b"routes", "stream", b"stream", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatsRequest: _TypeAlias = StatsRequest  # noqa: Y015
+
+@_typing.final
+class RouteStats(_message.Message):
+    """RouteStats counts the requests for a route at one node, since its front door's process began."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_ID_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    ERRORS_FIELD_NUMBER: _builtins.int
+    LATENCY_SECONDS_FIELD_NUMBER: _builtins.int
+    service_id: _builtins.str
+    route: _builtins.str
+    """Host and path."""
+    requests: _builtins.int
+    errors: _builtins.int
+    """Answered with a status of 500 or above."""
+    latency_seconds: _builtins.float
+    """Mean time until the answer began, of the last 1,024 requests."""
+    def __init__(
+        self,
+        *,
+        service_id: _builtins.str = ...,
+        route: _builtins.str = ...,
+        requests: _builtins.int = ...,
+        errors: _builtins.int = ...,
+        latency_seconds: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["errors", b"errors", "latency_seconds", b"latency_seconds", "requests", b"requests", "route", b"route", "service_id", b"service_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RouteStats: _TypeAlias = RouteStats  # noqa: Y015
 
 @_typing.final
 class TaskStats(_message.Message):
@@ -758,8 +798,11 @@ class StatsResponse(_message.Message):
     TASKS_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
+    ROUTES_FIELD_NUMBER: _builtins.int
+    DOOR_PROCESS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Figures of which node these are."""
+    door_process: _builtins.int
     @_builtins.property
     def tasks(self) -> _containers.RepeatedCompositeFieldContainer[Global___TaskStats]:
         """One round of one node; tasks that do not run (any longer) are not in it."""
@@ -768,16 +811,22 @@ class StatsResponse(_message.Message):
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people: nodes whose figures are missing, and why."""
 
+    @_builtins.property
+    def routes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RouteStats]:
+        """If asked for. The counters begin at zero when `door_process` changes."""
+
     def __init__(
         self,
         *,
         tasks: _abc.Iterable[Global___TaskStats] | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         node_id: _builtins.str = ...,
+        routes: _abc.Iterable[Global___RouteStats] | None = ...,
+        door_process: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "tasks", b"tasks", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["door_process", b"door_process", "node_id", b"node_id", "routes", b"routes", "tasks", b"tasks", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -62,12 +62,15 @@ class User(_message.Message):
     INVITATION_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     RENEWED_AT_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
     serial: _builtins.str
     """Hexadecimal; tells this user from an earlier one of the same name, and never changes. It is the serial number of the
     first certificate, or random; later certificates have it as serialNumber in their subject.
     """
+    subject: _builtins.str
+    """Of a user of single sign-on, who has no certificate: the issuer, a space, and the provider's id of the user."""
     @_builtins.property
     def created_at(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -102,10 +105,11 @@ class User(_message.Message):
         invitation: Global___Invitation | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         renewed_at: _timestamp_pb2.Timestamp | None = ...,
+        subject: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

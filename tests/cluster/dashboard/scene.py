@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -80,7 +81,9 @@ def deploy(lab: Lab, folder: Path) -> None:
 def dashboard(host: str) -> Iterator[str]:
     """`flota dashboard`; gives its one-time link."""
     command = [sys.executable, "-m", "flota.cli", "-H", host, "dashboard", "--no-browser"]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True)
+    cache = tempfile.TemporaryDirectory()
+    variables = {**os.environ, "XDG_CACHE_HOME": cache.name}
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True, env=variables)
     assert process.stdout is not None
     try:
         line = process.stdout.readline()
@@ -91,25 +94,28 @@ def dashboard(host: str) -> Iterator[str]:
         process.terminate()
         process.wait(20)
         process.stdout.close()
+        cache.cleanup()
 
 
 @contextmanager
-def chromium() -> Iterator[Browser]:
+def chromium(*arguments: str) -> Iterator[Browser]:
     """Debian's, without a window."""
     require("chromium")
     path = shutil.which("chromium")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=path, args=_ARGUMENTS)
+        browser = playwright.chromium.launch(executable_path=path, args=(*_ARGUMENTS, *arguments))
         try:
             yield browser
         finally:
             browser.close()
 
 
-def visit(browser: Browser, link: str, *, theme: Theme = "light", width: int = 1440, height: int = 900) -> Page:
-    """A page that came in by the link, and the errors of its console in `page.errors`."""
+def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int = 1440, height: int = 900) -> Page:
+    """The page of a new browser, and the errors of its console in `page.errors`."""
     context = browser.new_context(
-        base_url=link.partition("/enter")[0],
+        base_url=base,
+        # It has no root of the lab; team.ask verifies the certificates.
+        ignore_https_errors=True,
         viewport={"width": width, "height": height},
         color_scheme=theme,
         reduced_motion="reduce",
@@ -120,6 +126,12 @@ def visit(browser: Browser, link: str, *, theme: Theme = "light", width: int = 1
     page.errors = errors  # type: ignore[attr-defined]
     page.on("console", lambda said: errors.append(said.text) if said.type in ("error", "warning") else None)
     page.on("pageerror", lambda error: errors.append(str(error)))
+    return page
+
+
+def visit(browser: Browser, link: str, **look: object) -> Page:
+    """A page that came in by the one-time link."""
+    page = new_page(browser, link.partition("/enter")[0], **look)
     page.goto(link)
     page.wait_for_selector(".summary")
     return page

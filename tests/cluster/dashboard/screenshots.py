@@ -1,6 +1,7 @@
 """The pictures of docs/dashboard.md: `make screenshots`. A lab of its own, an update under way, Chromium."""
 
 import base64
+import random
 import re
 import sys
 import tempfile
@@ -8,8 +9,11 @@ from pathlib import Path
 
 from playwright.sync_api import Browser, Page, expect
 
+from flota.lab import Lab
+from tests.cluster.dashboard import team
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, visit
 from tests.cluster.labs import lab_up
+from tests.cluster.waiting import wait_until
 
 # Chromium can make WebP of a PNG: a third of its size.
 _WEBP = """async (data) => {
@@ -39,8 +43,6 @@ def pictures(page: Page, browser: Browser, folder: Path) -> None:
     expect(page.locator(".plot .line").first).to_have_attribute("d", re.compile("(L.*){6}"), timeout=60_000)
     take(page, browser, folder / "overview.webp")
     page.goto("/services/shop_web")
-    page.wait_for_selector(".plot .line")
-    take(page, browser, folder / "service.webp")
     page.get_by_role("button", name="Restart").click()
     expect(page.locator("#notes")).to_contain_text("are replaced")
     page.goto("/")
@@ -56,12 +58,43 @@ def pictures(page: Page, browser: Browser, folder: Path) -> None:
     take(page, browser, folder / "plan.webp")
 
 
+def team_pictures(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
+    """Those at the dashboard's route."""
+    operator = team.enter(browser, team.invite(lab, "ben", "--role=operator", "--stack=shop"), height=860)
+    take(operator, browser, folder / "operator.webp")
+    admin = team.enter(browser, team.invite(lab, "ann", "--role=admin"), height=1000)
+    admin.goto("/services/shop_site")
+
+    def has_traffic() -> bool:
+        for _ in range(random.randint(1, 9)):
+            team.ask(lab, root, team.SITE)
+        admin.wait_for_timeout(500)
+        lines = admin.locator(".plot", has_text="Latency").locator(".line")
+        return lines.count() > 0 and lines.get_attribute("d").count("L") >= 5
+
+    wait_until(has_traffic, "the charts have requests")
+    take(admin, browser, folder / "service.webp")
+    admin.set_viewport_size({"width": 1440, "height": 560})
+    team.invite(lab, "cleo", "--role=viewer")
+    admin.goto("/users")
+    take(admin, browser, folder / "users.webp")
+    script = "echo 'listening on :8000'; echo 'cannot connect to db:5432: connection refused' >&2; exit 3"
+    lab.nodes["m1"].flota("service", "create", "-d", "--name=billing", "busybox:latest", "sh", "-c", script)
+    admin.goto("/")
+    admin.locator(".alerts a", has_text="billing").click()
+    admin.wait_for_selector("#crash.bad pre")
+    take(admin, browser, folder / "crash.webp")
+
+
 def main(folder: Path) -> None:
     """Make them all."""
     with tempfile.TemporaryDirectory() as scratch, lab_up(managers=3, workers=2) as lab:
         deploy(lab, Path(scratch))
-        with dashboard(lab.nodes["m1"].host) as link, chromium() as browser:
+        team.add_site(lab)
+        root = team.give_route(lab)
+        with dashboard(lab.nodes["m1"].host) as link, chromium(*team.resolving(lab)) as browser:
             pictures(visit(browser, link, height=860), browser, folder)
+            team_pictures(lab, root, browser, folder)
 
 
 if __name__ == "__main__":

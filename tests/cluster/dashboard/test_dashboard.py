@@ -14,6 +14,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from flota.lab import Lab
+from tests.cluster.dashboard import team
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, flota_at, visit
 from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
@@ -218,7 +219,7 @@ def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: in
         page = visit(browser, link, theme=theme, width=width)
         for path in ("/", "/services", "/services/shop_web", "/services/shop_web/logs", "/services/shop_web/placement",
                      "/services/shop_mail/revisions", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes",
-                     "/nodes/w1", "/resources/networks"):  # fmt: skip
+                     "/nodes/w1", "/resources/networks", "/resources/secrets", "/users", "/audit"):  # fmt: skip
             page.goto(path)
             assert page.evaluate(FAINT) == [], path
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{path} is too wide"
@@ -245,6 +246,13 @@ def test_managers_serve_it_to_users(lab: Lab, tmp_path: Path) -> None:
             connection.close()
 
     wait_until(lambda: "shop_web" in page(), "m3 shows the services to ann")
+
+
+def test_an_invitation_leads_through_the_front_door(lab: Lab) -> None:
+    """test_team.py has the roles, single sign-on and the loss of a manager."""
+    root = team.give_route(lab)
+    path = team.invite(lab, "vera", "--role", "viewer").removeprefix(f"https://{team.HOST}")
+    assert [team.ask(lab, root, team.HOST, path, method) for method in ("GET", "POST", "POST")] == [200, 303, 401]
 
 
 def test_without_a_quorum_it_says_what_it_knows(page: Page, lab: Lab) -> None:

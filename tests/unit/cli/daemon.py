@@ -19,6 +19,7 @@ from grpc import StatusCode
 
 from flota.base.stored import release
 from flota.manager.access.audit import Audit
+from flota.manager.access.sessions import Sessions
 from flota.manager.access.users import Users
 from flota.manager.control.servicer import Control as RealControl
 from flota.manager.controllers.stacks.loop import StackController
@@ -35,6 +36,7 @@ from flota.v1 import (
     local_pb2_grpc,
     logs_pb2,
     logs_pb2_grpc,
+    sessions_pb2_grpc,
     upgrades_pb2_grpc,
     users_pb2_grpc,
     volumes_pb2_grpc,
@@ -470,6 +472,8 @@ class Daemon:
         control_pb2_grpc.add_ControlServicer_to_server(self.control, self._server)
         audit_pb2_grpc.add_AuditServicer_to_server(self.audit, self._server)
         users_pb2_grpc.add_UsersServicer_to_server(Users(self.cluster.store), self._server)
+        sessions = Sessions(self.cluster.store, note=self.audit.note)
+        sessions_pb2_grpc.add_SessionsServicer_to_server(sessions, self._server)
         local_pb2_grpc.add_LocalServicer_to_server(self.local, self._server)
         local_pb2_grpc.add_AgentServicer_to_server(self.agent, self._server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(self.node_volumes, self._server)

@@ -67,7 +67,9 @@ def test_a_node_that_is_gone_needs_attention() -> None:
     node.status.state = NodeState.NODE_STATE_DOWN
     tables.put("node", node)
     found = summarize(pictures.services(tables), pictures.nodes(tables))
-    assert (found.tone, found.title) == ("bad", "1 node needs attention")
+    assert (found.tone, found.title) == ("bad", "1 service and 1 node need attention")
+    assert found.services[0].trouble == f"node {found.nodes[0].name} is silent"
+    assert {cell.look for cell in found.nodes[0].cells} == {"silent"}
 
 
 def test_services_keep_their_colours_and_share_them_evenly() -> None:
@@ -99,7 +101,7 @@ def test_lines_are_rings() -> None:
     line = Line(4, 1.0)
     for now in range(10):
         line.add(now, Used(float(now)))
-    assert [used.cpu for _, used in line.points(9)] == [6, 7, 8, 9]
+    assert [used[0] for _, used in line.points(9)] == [6, 7, 8, 9]
     assert line.points(100) == []
     assert isinstance(line._ring, array)
     assert len(line._ring) == 4 * 5

@@ -410,3 +410,16 @@ async def test_a_node_that_goes_down_leaves_the_mesh_and_comes_back() -> None:
     assert held.ids("peer") == {"w1", "w2", "t1"}
     assert held["peer", "n0", "w2"].vtep == held["peer", "n0", "t1"].vtep == "10.1.0.9"
     assert comparable(world.tell("w2")) == comparable(world.anew("w2"))
+
+
+async def test_the_route_of_the_dashboard_alone_opens_the_front_doors() -> None:
+    world, cluster = World(), Cluster(id="c")
+    node = Node(id="w1", status={"state": READY_NODE, "address": "10.0.0.1"})
+    await world.put(ingress(), node, cluster)
+    for route, port, wanted in (("admin.test", 8443, ["admin.test"]), ("admin.test", 0, []), ("", 8443, [])):
+        cluster = Cluster(id="c", spec={"dashboard": {"route": route, "port": port}})
+        await world.put(cluster)
+        fresh = Assignments(world.store, world.touch)
+        do_at_once(fresh.begin())
+        for index in (world.assignments, fresh):
+            assert [one.host for change in index.complete("w1") for one in change.service.routes] == wanted

@@ -162,6 +162,11 @@ def test_a_cluster_comes_back_as_it_was(spec: specs.ClusterSpec) -> None:
     spec.orchestration.task_history_retention_limit = 3
     # These are never stored.
     spec.ca.signing_certificate = spec.ca.signing_key = b""
+    # These are kept from the stored spec.
+    port = spec.dashboard.port
+    spec.ClearField("dashboard")
+    if port:
+        spec.dashboard.port = port
     back = requests.cluster_spec(over_the_wire(responses.cluster(objects.Cluster(spec=spec))["Spec"]))
     assert back == _with(spec)
 
@@ -309,3 +314,11 @@ def test_noise_is_refused_in_one_line(body: Any) -> None:
     except FlotaError as error:
         said = str(error)
     assert "\n" not in said
+
+
+def test_dockers_client_keeps_the_route_of_the_dashboard() -> None:
+    spec = specs.ClusterSpec(dashboard=specs.DashboardConfig(port=8443, route="admin.test", sign_on={"issuer": "i"}))
+    given = over_the_wire(responses.cluster(objects.Cluster(spec=spec))["Spec"])
+    back = requests.cluster_spec(given)
+    keep_swarm_unknown_to_docker(back, given, spec)
+    assert back.dashboard == spec.dashboard

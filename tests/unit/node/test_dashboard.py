@@ -1,6 +1,7 @@
 """The dashboard that managers serve: users come with their certificates, and may do there what their roles allow."""
 
 import asyncio
+import os
 import ssl
 import subprocess
 from collections.abc import Iterator
@@ -11,6 +12,8 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, pkcs12
 
 from flota.cli.main import main
+from flota.door import relay as relays
+from flota.door.relay import Relay
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
 from flota.manager.ca.certificates import Signer, create_request
@@ -21,6 +24,7 @@ from flota.rpc.channels import local_channel
 from flota.rpc.servers import node_server
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
 from flota.v1.types_pb2 import NodeRole
+from flota.v1.users_pb2 import InviteUserRequest
 from tests.addresses import free_address
 from tests.cluster.waiting import wait_until
 from tests.unit.cli.daemon import Daemon
@@ -69,10 +73,40 @@ def browser(folder: Path, name: str, password: str, server: Path) -> ssl.SSLCont
     return context
 
 
+async def through_a_front_door(flota, folder: Path, port: int, direct: aiohttp.ClientSession, stranger) -> None:
+    """The relay skips a dead manager; a session has its user's rights, and counts only at the route."""
+
+    async def inside(function):
+        return function()
+
+    await flota("dashboard", "--route", "admin.test")
+    async with local_channel(f"unix://{folder}/flota.sock") as channel:
+        secret = (await users_pb2_grpc.UsersStub(channel).InviteUser(InviteUserRequest(name="viewer"))).secret
+    relay = Relay(inside, folder / "identity", lambda: ["127.0.0.2:2377", "127.0.0.1:2377"])
+    await relay.take(port, 0)
+    connector = aiohttp.UnixConnector(f"\0{relays.RELAY}".ljust(108, "\0"), force_close=True)
+    try:
+        async with aiohttp.ClientSession("http://admin.test", connector=connector) as door:
+            # Until the dashboard has heard of its route.
+            while (await door.get("/")).status == 421:
+                pass
+            entered = await door.post(f"/invite/{secret}", allow_redirects=False)
+            cookie = {"Cookie": entered.headers["Set-Cookie"].partition(";")[0]}
+            page = await (await door.get("/nodes", headers=cookie)).text()
+            csrf = page.partition('name="csrf" value="')[2].partition('"')[0]
+            said = await (await door.post("/nodes", data={"csrf": csrf}, headers=cookie)).text()
+            assert "User viewer is viewer: GetJoinTokens needs the role admin" in said
+            assert (await direct.get(f"https://localhost:{port}/", ssl=stranger, headers=cookie)).status == 401
+    finally:
+        relay.close()
+
+
 async def test_managers_serve_it_and_roles_count(
     daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    # Abstract names are common to all processes of a network namespace.
+    monkeypatch.setattr(relays, "RELAY", f"flota-test-{os.getpid()}")
 
     async def flota(*argv: str) -> str:
         assert await asyncio.to_thread(main, ["-H", daemon.host, *argv]) == 0
@@ -105,7 +139,7 @@ async def test_managers_serve_it_and_roles_count(
                 async with client.get(url + "nodes", ssl=mine) as answer:
                     text = await answer.text()
                     assert answer.status == 200, text
-                    assert f'<span class="who">{role}</span>' in text
+                    assert f'<span class="who">{role} <span class="tag">{role}</span>' in text
                 csrf = text.partition('name="csrf" value="')[2].partition('"')[0]
                 async with client.post(url + "nodes", ssl=mine, data={"csrf": csrf, "back": "/nodes"}) as answer:
                     return await answer.text()
@@ -124,6 +158,7 @@ async def test_managers_serve_it_and_roles_count(
             node.load_cert_chain(tmp_path / "identity/cert.pem", tmp_path / "identity/key.pem")
             async with client.get(url, ssl=node) as answer:
                 assert answer.status == 401
+            await through_a_front_door(flota, tmp_path, int(port), client, stranger)
             # Who was removed is refused at once.
             mine = browser(tmp_path, "admin", passwords["admin"], tmp_path / "tls/cert.pem")
             await flota("user", "rm", "admin")

@@ -19,7 +19,10 @@ def user(role: "UserRole.ValueType") -> Caller:
 def test_every_call_that_people_make_here_is_in_the_table() -> None:
     """Or it is of one machine only: a new call needs a decision."""
     leaders = {path for path, method in methods().items() if Kind.CALLER_LOCAL in method.callers and method.to_leader}
-    assert set(NEEDED) == leaders
+    of_the_dashboard = {
+        f"/flota.v1.Sessions/{name}" for name in ("OpenSession", "GetSession", "CloseSession", "GetSignOn")
+    }
+    assert set(NEEDED) == leaders - of_the_dashboard
 
 
 def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() -> None:

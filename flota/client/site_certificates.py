@@ -1,0 +1,17 @@
+"""Which of the front door's certificates the visitors of a host get."""
+
+import time
+
+from flota.rpc.auth.site_certificates import Summary, preference, wildcard_of
+from flota.v1.control_pb2 import ListRoutesResponse
+
+
+def certificate_for(listing: ListRoutesResponse, host: str) -> ListRoutesResponse.Certificate | None:
+    """None if no certificate covers the host."""
+    fitting = {
+        Summary(tuple(one.names), one.valid_from.seconds, one.expires_at.seconds): one
+        for one in listing.certificates
+        if host in one.names or wildcard_of(host) in one.names
+    }
+    now = time.time()
+    return fitting[max(fitting, key=lambda one: preference(one, host, now))] if fitting else None

@@ -1,0 +1,95 @@
+"""The addresses at which services answer: their routes as URLs, with state and certificate."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+import grpc
+from aiohttp import web
+
+from flota.client.human import seconds_of
+from flota.client.site_certificates import certificate_for
+from flota.dashboard.cluster import Watched
+from flota.v1.control_pb2 import ListRoutesRequest, ListRoutesResponse
+from flota.v1.front_door import BY_SERVER_NAME, place_of
+from flota.v1.objects_pb2 import Service
+from flota.v1.routes_pb2 import HttpRoute
+
+# The leader resolves all routes for an answer, so pages share one for this many seconds.
+_FRESH_SECONDS = 3.0
+_CALL_SECONDS = 2.0
+_SOON = 7 * 86400
+
+
+class Address(NamedTuple):
+    """One route. `url` is empty when it names no single page: any host, a wildcard, TCP."""
+
+    place: str
+    url: str
+    # Why its requests do not reach the service.
+    trouble: str
+    certificate_tone: str
+    certificate: str
+
+
+class Addresses:
+    """The managers' listing of routes and certificates; the last one while they do not answer."""
+
+    def __init__(self, cluster: Watched) -> None:
+        self._cluster = cluster
+        self._listing = ListRoutesResponse()
+        self._asked = -_FRESH_SECONDS
+
+    async def refresh(self) -> None:
+        """Ask again if the listing is old and any service has a route."""
+        cluster = self._cluster
+        if time.monotonic() - self._asked < _FRESH_SECONDS or cluster.trouble:
+            return
+        if any(service.spec.routes for service in cluster.tables.services.values()):
+            self._asked = time.monotonic()
+            with suppress(grpc.aio.AioRpcError):
+                self._listing = await cluster.session.control.ListRoutes(ListRoutesRequest(), timeout=_CALL_SECONDS)
+
+    def of(self, service: Service) -> list[Address]:
+        """One for each host and path."""
+        return addresses(service, self._listing, time.time()) if service.spec.routes else []
+
+
+ADDRESSES = web.AppKey("addresses", Addresses)
+
+
+def addresses(service: Service, listing: ListRoutesResponse, now: float) -> list[Address]:
+    """The spec's routes, with what the listing knows of them."""
+    resolved = [route for one in listing.services if one.service_id == service.id for route in one.routes]
+    closed = {place_of(route): route.resolution.closed for route in resolved if route.resolution.closed}
+    secure = {place_of(route) for route in resolved if route.resolution.https}
+    found = {}
+    for route in (route for route in service.spec.routes if not route.auth_only):
+        place = place_of(route)
+        has_tls = route.host and (place in secure or not route.HasField("router"))
+        certificate = certificate_for(listing, route.host) if has_tls else None
+        is_page = route.host and not route.host.startswith("*") and route.protocol not in BY_SERVER_NAME
+        url = f"{'https' if certificate else 'http'}://{route.host}{route.path}" if is_page else ""
+        trouble = f"closed: {closed[place]}" if place in closed else "in maintenance" if route.maintenance else ""
+        found[place] = Address(place, url, trouble, *_certificate(service, route, certificate, now))
+    return list(found.values())
+
+
+def _certificate(
+    service: Service, route: HttpRoute, found: ListRoutesResponse.Certificate | None, now: float
+) -> tuple[str, str]:
+    """Tone and words."""
+    if route.protocol == HttpRoute.PROTOCOL_PASSTHROUGH:
+        return "off", "the container's own"
+    failure = service.certificate_troubles.get(route.host, "")
+    if found is None:
+        return ("bad", f"none: {failure}") if failure else ("off", "none")
+    begin, end = seconds_of(found.valid_from), seconds_of(found.expires_at)
+    day = time.strftime("%Y-%m-%d", time.gmtime(end))
+    if end <= now:
+        return "bad", f"expired on {day}"
+    if failure:
+        return "busy", f"until {day}; not renewed: {failure}"
+    return "busy" if end - now < min(_SOON, (end - begin) / 5) else "ok", f"until {day}"

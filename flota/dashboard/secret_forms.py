@@ -1,0 +1,139 @@
+"""Creates, rotates and removes secrets and configs. A secret's content is never sent back to a page."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from aiohttp import web
+
+from flota.client import services
+from flota.client.errors import ClientError
+from flota.dashboard.actions import done, field_of
+from flota.dashboard.pages import CLUSTER, session_of
+from flota.dashboard.resources import can_rotate, used_by
+from flota.specs.ownership import FINGERPRINT, STACK
+from flota.stacks import versions
+from flota.v1.control_pb2 import (
+    CheckChangesRequest,
+    CreateConfigRequest,
+    CreateSecretRequest,
+    RemoveConfigRequest,
+    RemoveSecretRequest,
+    UpdateServiceRequest,
+)
+from flota.v1.objects_pb2 import Service
+from flota.v1.specs_pb2 import ConfigSpec, SecretSpec, ServiceSpec
+
+routes = web.RouteTableDef()
+
+_KIND = "/resources/{kind:secrets|configs}"
+
+
+async def _content(request: web.Request) -> bytes:
+    """The uploaded file as it is, or else the text with plain line ends. Raises ClientError."""
+    form = await request.post()
+    file = form.get("file")
+    data = file.file.read() if isinstance(file, web.FileField) else b""
+    text = form.get("content", "")
+    if data and text:
+        raise ClientError("nothing was stored: give either a text or a file")
+    data = data or (text.replace("\r\n", "\n").encode() if isinstance(text, str) else b"")
+    if not data:
+        raise ClientError("nothing was stored: the content is empty")
+    return data
+
+
+async def _create(request: web.Request, spec: SecretSpec | ConfigSpec) -> str:
+    """Returns the id."""
+    control = session_of(request).control
+    if isinstance(spec, SecretSpec):
+        return (await control.CreateSecret(CreateSecretRequest(spec=spec))).secret.id
+    return (await control.CreateConfig(CreateConfigRequest(spec=spec))).config.id
+
+
+def _find(request: web.Request) -> Any:
+    things = getattr(request.app[CLUSTER].tables, request.match_info["kind"])
+    if request.match_info["id"] not in things:
+        raise ClientError("it was removed meanwhile")
+    return things[request.match_info["id"]]
+
+
+@routes.post(_KIND)
+async def create(request: web.Request) -> web.StreamResponse:
+    """A new one, of a stack or of none."""
+    kind = request.match_info["kind"]
+    spec = SecretSpec() if kind == "secrets" else ConfigSpec()
+    spec.annotations.name, spec.data = await field_of(request, "name"), await _content(request)
+    if stack := await field_of(request, "stack"):
+        spec.annotations.labels[STACK] = stack
+    await _create(request, spec)
+    return await done(request, f"{spec.annotations.name} is created", f"/resources/{kind}")
+
+
+@routes.post(_KIND + "/{id}/rotate")
+async def rotate(request: web.Request) -> web.StreamResponse:
+    """Store the next version, as a deploy does, and update the services to it. The old one stays for rollbacks."""
+    kind, old, session = request.match_info["kind"], _find(request), session_of(request)
+    tables, former = request.app[CLUSTER].tables, old.spec.annotations.name
+    if not can_rotate(old):
+        raise ClientError(f"{former} is used by the managers or the front door, and cannot be rotated here")
+    spec = type(old.spec)()
+    spec.CopyFrom(old.spec)
+    by_name = {one.spec.annotations.name: one for one in getattr(tables, kind).values()}
+    name = spec.annotations.name = versions.choose(versions.name_of(old), by_name, lambda _: False).name
+    spec.annotations.labels.pop(FINGERPRINT, None)
+    spec.annotations.labels[versions.OBJECT] = versions.name_of(old)
+    spec.data = await _content(request)
+    names = used_by(tables.services.values(), kind)
+    users = [one for one in tables.services.values() if one.spec.annotations.name in names[old.id] + names[former]]
+    await session.control.CheckChanges(_trial(spec, former, users))
+    new_id = await _create(request, spec)
+    for service in users:
+        try:
+            await services.change(session, service.id, partial(_replace, kind, former, name, new_id))
+        except ClientError as error:
+            left = ", ".join(one.spec.annotations.name for one in users[users.index(service) :])
+            raise ClientError(f"{name} is created, but {former} is still used by {left}: {error}") from None
+    updated = ", ".join(sorted(one.spec.annotations.name for one in users))
+    said = f"{name} is created, and the update of {updated} has begun" if users else f"{name} is created"
+    return await done(request, said, f"/resources/{kind}")
+
+
+def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:
+    """The whole rotation as a dry run, so that a refusal for one service changes none."""
+    trial, kind = CheckChangesRequest(), "secrets" if isinstance(spec, SecretSpec) else "configs"
+    if isinstance(spec, SecretSpec):
+        trial.changes.add(create_secret=CreateSecretRequest(spec=spec))
+    else:
+        trial.changes.add(create_config=CreateConfigRequest(spec=spec))
+    for service in users:
+        update = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
+        _replace(kind, former, spec.annotations.name, "", update.spec)
+        trial.changes.add(update_service=update)
+    return trial
+
+
+def _replace(kind: str, former: str, name: str, new_id: str, spec: ServiceSpec) -> None:
+    """The file in the container keeps its name."""
+    word = kind.removesuffix("s")
+    for reference in getattr(spec.task.container, kind):
+        if getattr(reference, f"{word}_name") == former:
+            reference.file.name = reference.file.name or former
+            setattr(reference, f"{word}_name", name)
+            setattr(reference, f"{word}_id", new_id)
+    field = "users_secret" if kind == "secrets" else "error_page"
+    for route in spec.routes:
+        if getattr(route, field) == former:
+            setattr(route, field, name)
+
+
+@routes.post(_KIND + "/{id}/remove")
+async def remove(request: web.Request) -> web.StreamResponse:
+    """The managers refuse while a service uses it."""
+    kind, thing, control = request.match_info["kind"], _find(request), session_of(request).control
+    if kind == "secrets":
+        await control.RemoveSecret(RemoveSecretRequest(secret_id=thing.id))
+    else:
+        await control.RemoveConfig(RemoveConfigRequest(config_id=thing.id))
+    return await done(request, f"{thing.spec.annotations.name} is removed", f"/resources/{kind}")

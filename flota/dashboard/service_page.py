@@ -1,0 +1,91 @@
+"""A service's page: why it crashes, where it answers and how well, its tasks, and what it is."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from aiohttp import web
+
+from flota.client.human import seconds_of
+from flota.client.logs import last_lines
+from flota.client.releases import release_facts
+from flota.client.stacks.followed import shown
+from flota.dashboard import details
+from flota.dashboard.addresses import ADDRESSES
+from flota.dashboard.charts import charts, replica_chart, request_charts
+from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
+from flota.dashboard.pictures import FRESH_SECONDS
+from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, silent_waits
+from flota.dashboard.volumes import volume_rows
+from flota.specs.schedules import schedule_facts
+
+routes = web.RouteTableDef()
+
+_LAST_LINES = 15
+# Seconds that the page waits for what only adds to it.
+_PATIENCE = 1.5
+_SHOWN_SCALINGS = 8
+
+
+@routes.get("/services/{name}")
+async def service(request: web.Request) -> web.StreamResponse:
+    """One service."""
+    app, far = request.app, request.query.get("range") == "6h"
+    # Asked once for a page and its updates: the crashed task's lines, and the answer for a version of the spec.
+    lines: dict[str, list[str]] = {}
+    editable: dict[int, bool] = {}
+
+    async def make() -> Mapping[str, Any]:
+        await app[ADDRESSES].refresh()
+        found, cluster, figures, now = find(request), app[CLUSTER], app[FIGURES], time.time()
+        tables = cluster.tables
+        stored, tasks = tables.services[found.id], list(tables.of_service.get(found.id, {}).values())
+        spec, names = stored.spec, {node.id: node.name for node in app[PICTURES].nodes(tables)}
+        crash = details.last_crash(tasks, 0.0 if found.tone == "bad" else now - FRESH_SECONDS)
+        if crash is not None and crash.task_id not in lines:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_PATIENCE):
+                    newest = await last_lines(session_of(request), crash.task_id, _LAST_LINES)
+                    lines.clear()
+                    lines[crash.task_id] = newest
+        if stored.spec_version.index not in editable:
+            editable[stored.spec_version.index] = await may_edit(request, stored, found.stack)
+        addresses = app[ADDRESSES].of(stored)
+        from_git = cluster.storage.followed.get(found.stack)
+        return {
+            "service": found,
+            "may_edit": editable[stored.spec_version.index],
+            "names": names,
+            "used": {cell.id: figures.now([cell.id]) for cell in found.cells},
+            "ended": ended(tasks, names),
+            "waits": await silent_waits(request, found.cells),
+            "crash": crash,
+            "last_lines": lines.get(crash.task_id) if crash is not None else None,
+            "addresses": [(one, details.figures(figures.lately(found.id, one.place))) for one in addresses],
+            "facts": facts(spec, {key: each.spec.annotations.name for key, each in tables.networks.items()}),
+            "command": details.command(spec),
+            "environment": details.environment(spec),
+            "limits": details.limits(spec),
+            "mounts": details.mounts(spec),
+            "volumes": [row for row in volume_rows(cluster) if found.name in row.users] if details.mounts(spec) else [],
+            "git": from_git and shown(from_git),
+            "schedule": schedule_facts(stored),
+            "runs": runs(stored, tasks),
+            "charts": [
+                *(request_charts(figures.requests(found.id, far), now, far) if addresses else ()),
+                replica_chart(figures.replicas(found.id, far), now, far),
+                *charts(figures.points(found.id, far), now, far),
+            ],
+            "scalings": [(seconds_of(one.at), one.replicas) for one in stored.scale.changes[::-1][:_SHOWN_SCALINGS]],
+            "far": far,
+            "replicas": None if spec.autoscale.max_replicas else replicas_of(spec),
+            "releases": [(topic, text) for topic, text in release_facts(stored) if topic != "canary"],
+            "canary": details.canary(stored),
+            "hook": any(is_hook(each, found.id) for each in tables.configs.values()),
+        }
+
+    return await show(request, "service.html", make)

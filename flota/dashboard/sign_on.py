@@ -1,0 +1,147 @@
+"""OpenID Connect's authorization code flow with PKCE, by authlib. Its functions block: call them in a thread.
+
+Nothing is kept between the two requests of a sign-in: state, nonce and verifier derive from a seed in the browser's
+cookie, so any manager can finish what another one began.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import re
+import ssl
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import requests
+from authlib.common.errors import AuthlibBaseError
+from authlib.integrations.requests_client import OAuth2Session
+from authlib.oidc.core import CodeIDToken
+from joserfc import jwt
+from joserfc.errors import JoseError
+from joserfc.jwk import KeySet
+from requests.adapters import HTTPAdapter
+
+from flota.client.errors import ClientError
+from flota.v1.sessions_pb2 import OpenSessionRequest
+from flota.v1.specs_pb2 import SignOnConfig
+
+_TIMEOUT = 10.0
+# Seconds by which the provider's clock may differ.
+_LEEWAY = 120
+# Only those that the provider's public keys verify.
+_ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)] + ["EdDSA", "Ed25519"]
+_ENDPOINTS = ("authorization_endpoint", "token_endpoint", "jwks_uri")
+
+
+def derived(seed: str, purpose: str) -> str:
+    """The state, nonce or verifier of the sign-in with this seed."""
+    return hmac.new(seed.encode(), purpose.encode(), hashlib.sha256).hexdigest()
+
+
+def begin(config: SignOnConfig, callback: str, seed: str) -> str:
+    """The provider's URL to which the browser goes. Raises ClientError."""
+    with _client(config, callback) as (client, provider):
+        usual = ["profile", "email", *({"groups"} & set(provider.get("scopes_supported") or ()))]
+        url, _ = client.create_authorization_url(
+            provider["authorization_endpoint"],
+            state=derived(seed, "state"),
+            code_verifier=derived(seed, "verifier"),
+            nonce=derived(seed, "nonce"),
+            scope=" ".join(dict.fromkeys(["openid", *(config.scopes or usual)])),
+        )
+        return str(url)
+
+
+def finish(config: SignOnConfig, callback: str, seed: str, code: str) -> OpenSessionRequest.Claims:
+    """Exchange the code, and verify the ID token. Raises ClientError."""
+    with _client(config, callback) as (client, provider):
+        token = client.fetch_token(provider["token_endpoint"], code=code, code_verifier=derived(seed, "verifier"))
+        keys = KeySet.import_key_set(_json(client, provider["jwks_uri"]))
+        claims = verified(config, token, keys, derived(seed, "nonce"))
+        more = str(provider.get("userinfo_endpoint", ""))
+        is_whole = _find(claims, config.claim or "groups") is not None and "preferred_username" in claims
+        if not is_whole and more.startswith("https://"):
+            info = _json(client, more, with_token=True)
+            # OpenID Connect Core, 5.3.2.
+            claims = info | claims if info.get("sub") == claims["sub"] else claims
+        groups = _find(claims, config.claim or "groups")
+        return OpenSessionRequest.Claims(
+            issuer=config.issuer,
+            subject=str(claims["sub"]),
+            name=user_name(str(claims.get("preferred_username") or claims.get("email") or claims["sub"])),
+            groups=[one for one in (groups if isinstance(groups, list) else [groups]) if isinstance(one, str)],
+        )
+
+
+def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce: str) -> dict[str, Any]:
+    """The claims of the ID token: signed by the provider, for this client and this sign-in. Raises JoseError."""
+    decoded = jwt.decode(token.get("id_token", ""), keys, algorithms=_ALGORITHMS)
+    claims = CodeIDToken(
+        decoded.claims,
+        decoded.header,
+        {"iss": {"essential": True, "value": config.issuer}, "aud": {"essential": True, "value": config.client_id}},
+        {"nonce": nonce, "client_id": config.client_id, "access_token": token.get("access_token")},
+    )
+    claims.validate(leeway=_LEEWAY)
+    return dict(claims)
+
+
+def user_name(given: str) -> str:
+    """With the signs that a user's name may have."""
+    return re.sub(r"[^a-zA-Z0-9_.@-]", "_", given).lstrip("_.@-")[:63]
+
+
+def _find(claims: Mapping[str, Any], name: str) -> Any:
+    """A claim by its whole name, which may be a URL, or else by a path such as realm_access.roles."""
+    if name in claims:
+        return claims[name]
+    first, _, rest = name.partition(".")
+    return _find(claims[first], rest) if isinstance(claims.get(first), dict) else None
+
+
+class _OwnRoot(HTTPAdapter):
+    """Also trusts a root that is in no file."""
+
+    def __init__(self, root: str) -> None:
+        self._context = ssl.create_default_context(cadata=root)
+        super().__init__()
+
+    def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
+        host, pool = super().build_connection_pool_key_attributes(request, verify, cert)
+        return host, {**pool, "ssl_context": self._context}
+
+
+@contextmanager
+def _client(config: SignOnConfig, callback: str) -> Iterator[tuple[OAuth2Session, dict[str, Any]]]:
+    """A client, and what the provider says of itself. Every failure inside becomes a ClientError."""
+    try:
+        with OAuth2Session(
+            config.client_id,
+            config.client_secret or None,
+            redirect_uri=callback,
+            code_challenge_method="S256",
+            default_timeout=_TIMEOUT,
+        ) as client:
+            if config.root:
+                client.mount("https://", _OwnRoot(config.root))
+            provider = _json(client, f"{config.issuer.rstrip('/')}/.well-known/openid-configuration")
+            if provider.get("issuer") != config.issuer:
+                raise ValueError(f"it calls itself {provider.get('issuer')!r}")
+            if missing := [name for name in _ENDPOINTS if not str(provider.get(name)).startswith("https://")]:
+                raise ValueError(f"its {missing[0]} is no https:// URL")
+            methods = provider.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
+            if config.client_secret and "client_secret_basic" not in methods:
+                client.token_endpoint_auth_method = "client_secret_post"
+            yield client, provider
+    except (requests.RequestException, AuthlibBaseError, JoseError, OSError, ValueError, KeyError) as error:
+        raise ClientError(f"single sign-on with {config.issuer} has failed: {error}") from None
+
+
+def _json(client: OAuth2Session, url: str, with_token: bool = False) -> Any:
+    answer = client.request("GET", url, withhold_token=not with_token)
+    answer.raise_for_status()
+    if not isinstance(found := answer.json(), dict):
+        raise ValueError(f"{url} has no JSON object")
+    return found

@@ -1,0 +1,68 @@
+"""Keeps the series of figures.py in a file, so that they survive a restart. It is a cache: a bad one is ignored."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import os
+import tempfile
+import zlib
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from flota.dashboard.figures import Figures
+
+_log = structlog.get_logger("dashboard")
+_VERSION = 1
+# Seconds between writes: the most that a crash loses. The file of a large swarm is written less often, as the disk
+# also carries Raft's log.
+_PAUSE, _BYTES_PER_SECOND = 30.0, 20_000
+
+
+async def keep(figures: Figures, path: Path) -> None:
+    """Write the file regularly, until cancelled."""
+    size = 0
+    while True:
+        await asyncio.sleep(max(_PAUSE, size / _BYTES_PER_SECOND))
+        size = await save(figures, path)
+
+
+async def save(figures: Figures, path: Path) -> int:
+    """Returns the size of the file."""
+    try:
+        return await asyncio.to_thread(_write, figures.export(), path)
+    except OSError as error:
+        _log.warning("cannot keep the usage", path=str(path), reason=str(error))
+        return 0
+
+
+def load(figures: Figures, path: Path) -> None:
+    """Before the first sample."""
+    try:
+        stored = json.loads(zlib.decompress(path.read_bytes()))
+        if stored["version"] == _VERSION:
+            figures.restore({key: [*map(base64.b64decode, lines)] for key, lines in stored["series"].items()})
+    except FileNotFoundError:
+        pass
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, zlib.error) as error:
+        _log.warning("cannot read the earlier usage", path=str(path), reason=str(error))
+
+
+def _write(series: Mapping[str, Sequence[bytes]], path: Path) -> int:
+    texts = {key: [base64.b64encode(line).decode() for line in lines] for key, lines in series.items()}
+    data = zlib.compress(json.dumps({"version": _VERSION, "series": texts}).encode(), 1)
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    # A name of its own: two dashboards of one user may write at a time.
+    descriptor, unfinished = tempfile.mkstemp(dir=path.parent, prefix=f"{path.name}.")
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(data)
+        os.replace(unfinished, path)
+    finally:
+        with suppress(FileNotFoundError):
+            os.unlink(unfinished)
+    return len(data)

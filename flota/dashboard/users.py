@@ -1,0 +1,127 @@
+"""Pages for admins: users with their roles and invitations, and the audit log."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from aiohttp import web
+
+from flota.client.errors import ClientError
+from flota.client.human import seconds_of
+from flota.client.invitations import Invitation
+from flota.dashboard.actions import done, field_of
+from flota.dashboard.pages import CLUSTER, session_of, show
+from flota.dashboard.rights import Rights
+from flota.rpc.auth.rights import role_word
+from flota.specs.dashboard import ROLES, invitation_url
+from flota.v1.audit_pb2 import AuditRecord, ListAuditRequest
+from flota.v1.users_pb2 import InviteUserRequest, ListUsersRequest, RemoveUserRequest, UpdateUserRequest, User, UserRole
+
+routes = web.RouteTableDef()
+
+_SHOWN_RECORDS = 200
+
+
+class UserRow(NamedTuple):
+    """One user; times are 0 where there is none."""
+
+    name: str
+    role: str
+    stacks: list[str]
+    by_sign_on: bool
+    certificate_ends: float
+    invitation_ends: float
+    since: float
+
+
+def _row(user: User) -> UserRow:
+    invitation = seconds_of(user.invitation.expires_at)
+    return UserRow(
+        user.name,
+        role_word(user.role),
+        list(user.stacks),
+        bool(user.subject),
+        seconds_of(user.expires_at),
+        invitation if invitation > time.time() else 0.0,
+        seconds_of(user.created_at),
+    )
+
+
+@routes.get("/users")
+async def users(request: web.Request) -> web.StreamResponse:
+    """All users, and the roles of the provider's groups."""
+
+    async def make() -> Mapping[str, Any]:
+        listed = await session_of(request).users.ListUsers(ListUsersRequest())
+        provider = request.app[CLUSTER].cluster.spec.dashboard.sign_on
+        groups = [(group.name, Rights(group.role, tuple(group.stacks))) for group in provider.groups]
+        return {"users": [*map(_row, listed.users)], "roles": ROLES, "issuer": provider.issuer, "groups": groups}
+
+    return await show(request, "users.html", make, live=False)
+
+
+async def _rights(request: web.Request) -> tuple[UserRole.ValueType, set[str]]:
+    """The role and stacks of a form. Raises ClientError."""
+    role = await field_of(request, "role")
+    if role not in ROLES:
+        raise ClientError(f"invalid role {role!r}: viewer, operator or admin is needed")
+    return ROLES[role], set((await field_of(request, "stacks")).replace(",", " ").split())
+
+
+@routes.post("/users")
+async def invite(request: web.Request) -> web.StreamResponse:
+    """Invite a new user, or, without a role, one who exists. The secret is shown once."""
+    call = InviteUserRequest(name=await field_of(request, "name"))
+    if await field_of(request, "role"):
+        call.role, stacks = await _rights(request)
+        call.stacks.extend(sorted(stacks))
+    answer = await session_of(request).users.InviteUser(call)
+
+    async def make() -> Mapping[str, Any]:
+        return {
+            "user": _row(answer.user),
+            "url": invitation_url(request.app[CLUSTER].cluster, answer.secret),
+            "command": f"flota context add swarm {Invitation(answer.root_digest, answer.secret, tuple(answer.managers))}",
+        }
+
+    return await show(request, "invited.html", make, live=False)
+
+
+@routes.post("/users/{name}/role")
+async def change(request: web.Request) -> web.StreamResponse:
+    """Give a user the role and stacks of the form."""
+    name, stub = request.match_info["name"], session_of(request).users
+    role, stacks = await _rights(request)
+    call = UpdateUserRequest(name=name, role=role)
+    if role == UserRole.USER_ROLE_OPERATOR:
+        call.all_stacks = not stacks
+        call.stacks.extend(sorted(stacks))
+    user = (await stub.UpdateUser(call)).user
+    return await done(request, f"{name} is {Rights(user.role, tuple(user.stacks))}", "/users")
+
+
+@routes.post("/users/{name}/remove")
+async def remove(request: web.Request) -> web.StreamResponse:
+    """Remove a user, which ends the user's sessions."""
+    name = request.match_info["name"]
+    await session_of(request).users.RemoveUser(RemoveUserRequest(name=name))
+    return await done(request, f"{name} is removed", "/users")
+
+
+@routes.get("/audit")
+async def audit(request: web.Request) -> web.StreamResponse:
+    """The newest records of `user` that have all words of `q`; `refused` for only those."""
+    user, words, refused = (request.query.get(name, "").strip() for name in ("user", "q", "refused"))
+
+    def matches(record: AuditRecord) -> bool:
+        text = " ".join((record.who, record.address, record.call, record.subject, record.error)).lower()
+        return all(word in text for word in words.lower().split()) and bool(record.error or not refused)
+
+    async def make() -> Mapping[str, Any]:
+        found = list(filter(matches, (await session_of(request).audit.ListAudit(ListAuditRequest(user=user))).records))
+        newest = found[::-1][:_SHOWN_RECORDS]
+        return {"records": newest, "count": len(found), "user": user, "q": words, "refused": bool(refused)}
+
+    return await show(request, "audit.html", make, live=False)

@@ -1,0 +1,129 @@
+"""Passes the dashboard's requests from HAProxy on to a manager that answers, over mutual TLS.
+
+HAProxy's namespace has no way to the managers, and its user must not read the node's key. So it connects to a socket
+of the worker. The node's certificate makes the dashboard believe the client's address in the request.
+"""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from flota.door.listening import MakeSocket
+from flota.rpc.channels import MANAGER_NAME
+
+_log = structlog.get_logger("door")
+# An abstract name in HAProxy's namespace.
+RELAY = "flota-dashboard"
+MOST_CONNECTIONS = 256
+# Seconds for connecting to one manager, TLS included.
+_PATIENCE = 3.0
+# A manager that lost power is noticed after about ten seconds, also on an idle stream.
+_KEEPALIVE = ((socket.TCP_KEEPIDLE, 4), (socket.TCP_KEEPINTVL, 2), (socket.TCP_USER_TIMEOUT, 10_000))
+_NOBODY = b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\nno manager serves the dashboard\n"
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+class Relay:
+    """`take` the dashboard's port as it changes; `close` at the end."""
+
+    def __init__(self, inside: MakeSocket, identity: Path, managers: Callable[[], Sequence[str]]) -> None:
+        """`identity` has the node's PEM files; `managers` gives HOST:PORT of each, in the same order on all nodes."""
+        self._inside, self._identity, self._managers = inside, identity, managers
+        self._port = 0
+        self._listening: tuple[int, asyncio.Server] | None = None
+        self._connections: set[asyncio.Task[None]] = set()
+        self._context: tuple[int, ssl.SSLContext] | None = None
+        # The host that answered last: a page's updates and messages come from one manager as long as it lives.
+        self._good = ""
+
+    async def take(self, port: int, namespace: int) -> None:
+        """`port` is the managers', 0 for none; `namespace` is HAProxy's."""
+        self._port = port
+        if self._listening is not None and (not port or self._listening[0] != namespace):
+            self.close()
+        if port and self._listening is None:
+            try:
+                server = await asyncio.start_unix_server(self._accept, sock=await self._inside(_listener))
+            except OSError as error:
+                # The other routes do not need it; the next round retries.
+                _log.warning("requests do not reach the dashboard yet", reason=str(error))
+                return
+            self._listening = namespace, server
+
+    def close(self) -> None:
+        """End the socket and its connections."""
+        if self._listening is not None:
+            self._listening[1].close()
+            self._listening = None
+        for connection in self._connections:
+            connection.cancel()
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connection = asyncio.create_task(self._relay((reader, writer)), name="dashboard relay")
+        self._connections.add(connection)
+        connection.add_done_callback(self._connections.discard)
+        connection.add_done_callback(lambda _: writer.close())
+
+    async def _relay(self, near: Streams) -> None:
+        far = await self._connect()
+        if far is None:
+            near[1].write(_NOBODY)
+            return
+        copies = [asyncio.create_task(_copy(near[0], far[1])), asyncio.create_task(_copy(far[0], near[1]))]
+        try:
+            await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for copy in copies:
+                copy.cancel()
+            far[1].transport.abort()
+
+    async def _connect(self) -> Streams | None:
+        hosts = dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in self._managers())
+        for host in sorted(hosts, key=lambda one: one != self._good):
+            try:
+                async with asyncio.timeout(_PATIENCE):
+                    far = await asyncio.open_connection(host, self._port, ssl=self._tls(), server_hostname=MANAGER_NAME)
+                raw = far[1].get_extra_info("socket")
+                raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                for option, value in _KEEPALIVE:
+                    raw.setsockopt(socket.IPPROTO_TCP, option, value)
+            except OSError as error:
+                _log.debug("a manager does not serve the dashboard", host=host, reason=str(error))
+                continue
+            self._good = host
+            return far
+        return None
+
+    def _tls(self) -> ssl.SSLContext:
+        """For the node's current certificate. Raises OSError."""
+        stamp = (self._identity / "cert.pem").stat().st_mtime_ns
+        if self._context is None or self._context[0] != stamp:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.load_verify_locations(self._identity / "root.pem")
+            context.load_cert_chain(self._identity / "cert.pem", self._identity / "key.pem")
+            self._context = stamp, context
+        return self._context[1]
+
+
+def _listener() -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        # HAProxy pads abstract names to the maximum length.
+        listener.bind(f"\0{RELAY}".encode().ljust(108, b"\0"))
+    except OSError:
+        listener.close()
+        raise
+    return listener
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(OSError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            await writer.drain()

@@ -1,0 +1,93 @@
+"""The dashboard's part of the cluster's spec: its route in the front door, and the roles of a provider's groups."""
+
+import re
+from collections.abc import Iterable
+
+from flota.specs.errors import BadValue, SpecError, within
+from flota.specs.rules.routes import HOST, MOST_HOST
+from flota.v1.front_door import DASHBOARD
+from flota.v1.objects_pb2 import Cluster, Service
+from flota.v1.specs_pb2 import DashboardConfig, SignOnConfig
+from flota.v1.users_pb2 import UserRole
+
+# The feature level of the route, single sign-on and sessions.
+LEVEL = 4
+USUAL_PORT = 8443
+# The path to which an OpenID provider sends browsers back.
+CALLBACK = "/sign-on/callback"
+USER_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.@-]{0,62}")
+ROLES = {
+    "viewer": UserRole.USER_ROLE_VIEWER,
+    "operator": UserRole.USER_ROLE_OPERATOR,
+    "admin": UserRole.USER_ROLE_ADMIN,
+}
+_MOST_GROUPS = 200
+_LONGEST, _LARGEST_ROOT = 1000, 64 << 10
+
+
+def host_of(cluster: Cluster) -> str:
+    """The host at which the front door serves the dashboard; empty when it does not."""
+    return cluster.spec.dashboard.route if cluster.spec.dashboard.port else ""
+
+
+def invitation_url(cluster: Cluster, secret: str) -> str:
+    """The link that opens a session with the secret of an invitation; empty without a route."""
+    return f"https://{host_of(cluster)}/invite/{secret}" if host_of(cluster) else ""
+
+
+def as_service(cluster: Cluster | None) -> Service:
+    """The dashboard for all that deals with routes. It is never stored, and has no route while it is off."""
+    service = Service(id=DASHBOARD)
+    service.spec.annotations.name = DASHBOARD
+    if cluster is not None and host_of(cluster):
+        service.endpoint.SetInParent()
+        service.spec.routes.add(host=host_of(cluster), port=cluster.spec.dashboard.port)
+    return service
+
+
+def rights_of(config: SignOnConfig, groups: Iterable[str]) -> "tuple[UserRole.ValueType, list[str]]":
+    """The highest role of these groups, and an operator's stacks of all of them. No role if none has one."""
+    names = set(groups)
+    own = [one for one in config.groups if one.name in names]
+    role = max((one.role for one in own), default=UserRole.USER_ROLE_UNSPECIFIED)
+    best = [one for one in own if one.role == role]
+    return role, sorted({stack for one in best for stack in one.stacks}) if all(one.stacks for one in best) else []
+
+
+def parse_group(text: str) -> SignOnConfig.Group:
+    """GROUP=ROLE[:STACK,…]. Raises BadValue."""
+    name, _, rights = text.rpartition("=")
+    role, limited, stacks = rights.partition(":")
+    if not name or role not in ROLES or (limited and not all(stacks.split(","))):
+        raise BadValue(text, "GROUP=viewer, GROUP=operator[:STACK,…] or GROUP=admin is needed")
+    return SignOnConfig.Group(name=name, role=ROLES[role], stacks=stacks.split(",") if limited else ())
+
+
+def check_dashboard(config: DashboardConfig) -> None:
+    """Raises SpecError."""
+    host = config.route
+    if host and (host.startswith("*") or len(host) > MOST_HOST or not HOST.fullmatch(host)):
+        allowed = "a host such as admin.example.com is needed, in small letters and without a path"
+        raise SpecError.of("route", "route of the dashboard", host, allowed)
+    if config.HasField("sign_on"):
+        with within("sign_on"):
+            _check_sign_on(config.sign_on)
+
+
+def _check_sign_on(config: SignOnConfig) -> None:
+    if not re.fullmatch(r"https://[\x21-\x7e]{1,1000}", config.issuer) or re.search("[?#]", config.issuer):
+        raise SpecError.of("issuer", "OpenID issuer", config.issuer, "its URL is needed, which begins with https://")
+    if not 0 < len(config.client_id) <= _LONGEST:
+        raise SpecError.of("client_id", "OpenID client", config.client_id, "the id that the provider gave it is needed")
+    if max(len(config.client_secret), len(config.claim), len(" ".join(config.scopes))) > _LONGEST:
+        raise SpecError("client_secret", f"secret, claim and scopes may have {_LONGEST} characters each")
+    if config.root and ("-----BEGIN CERTIFICATE-----" not in config.root or len(config.root) > _LARGEST_ROOT):
+        raise SpecError("root", "the root of the OpenID provider is no certificate in PEM of at most 64 KiB")
+    if not 0 < len(config.groups) <= _MOST_GROUPS:
+        allowed = f"1 to {_MOST_GROUPS} are needed, such as --oidc-group ops=admin"
+        raise SpecError.of("groups", "number of groups with a role", len(config.groups), allowed)
+    for group in config.groups:
+        if not 0 < len(group.name) <= _LONGEST or group.role not in ROLES.values():
+            raise SpecError.of("groups", "group", group.name, "a name and viewer, operator or admin are needed")
+        if group.stacks and group.role != UserRole.USER_ROLE_OPERATOR:
+            raise SpecError.of("groups", "group", group.name, "stacks are for operators")

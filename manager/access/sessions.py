@@ -1,0 +1,223 @@
+"""Sessions of browsers, opened by a link or by single sign-on. The cluster stores only digests of their tokens.
+
+A session names a user and nothing else: the dashboard calls in that user's name, so rights are checked as usual.
+"""
+
+import hashlib
+import secrets
+from collections.abc import Iterable
+from typing import Any
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from flota.manager.access.owners import current_rights
+from flota.manager.clock import Clock, SystemClock, seconds, timestamp
+from flota.manager.store import Store, Transaction
+from flota.rpc.answering import Audit
+from flota.rpc.auth.callers import Caller, current_caller
+from flota.rpc.contract import methods
+from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
+from flota.specs.dashboard import LEVEL, USER_NAME, host_of, invitation_url, rights_of
+from flota.v1 import sessions_pb2_grpc
+from flota.v1.auth_pb2 import Caller as Kind
+from flota.v1.objects_pb2 import Cluster
+from flota.v1.sessions_pb2 import (
+    BrowserSession,
+    CloseSessionRequest,
+    CloseSessionResponse,
+    CreateLinkRequest,
+    CreateLinkResponse,
+    GetSessionRequest,
+    GetSessionResponse,
+    GetSignOnRequest,
+    GetSignOnResponse,
+    OpenSessionRequest,
+    OpenSessionResponse,
+)
+from flota.v1.users_pb2 import User
+
+_HOUR, _DAY = 3600.0, 86400.0
+_LINK = 600.0
+# The provider is asked about a user's groups only at a sign-in, so those sessions are short.
+_AFTER_LINK, _AFTER_SIGN_ON = 30 * _DAY, 12 * _HOUR
+# Of sessions, and of links, of one user: a further one ends the oldest. They are all in the cluster object.
+_MOST_OF_USER = 8
+_MOST_USERS = 1000
+_ENDED = "the link or session has ended"
+
+
+class Sessions(sessions_pb2_grpc.SessionsServicer):
+    """On the leader."""
+
+    def __init__(self, store: Store, clock: Clock | None = None, note: Audit | None = None) -> None:
+        """`note` writes to the audit log."""
+        self._store, self._clock, self._note = store, clock or SystemClock(), note
+
+    async def CreateLink(self, request: CreateLinkRequest, context: Any) -> CreateLinkResponse:
+        """Raises FailedPrecondition, PermissionDenied."""
+        caller, token = current_caller(), secrets.token_urlsafe(24)
+
+        def create(tx: Transaction) -> CreateLinkResponse:
+            cluster = _with_route(tx)
+            if not current_rights(tx, caller).user:
+                raise FailedPrecondition("a link is for a user, and root is none: flota user invite NAME --role admin")
+            link = self._add(cluster, token, cluster.users[caller.user], _LINK, is_link=True)
+            tx.update(cluster)
+            return CreateLinkResponse(url=invitation_url(cluster, token), expires_at=link.expires_at)
+
+        return await self._store.update(create)
+
+    async def OpenSession(self, request: OpenSessionRequest, context: Any) -> OpenSessionResponse:
+        """Raises NotFound (the link), PermissionDenied (the claims), FailedPrecondition."""
+        token, claims = secrets.token_urlsafe(32), request.claims
+
+        def open_it(tx: Transaction) -> BrowserSession:
+            cluster = _with_route(tx)
+            if request.HasField("claims"):
+                user, life = self._signed_on(cluster, claims), _AFTER_SIGN_ON
+            else:
+                link = self._find(cluster, request.link)
+                if not link.is_link:
+                    raise NotFound(_ENDED)
+                user, life = cluster.users[link.user], _AFTER_LINK
+                if _digest(request.link) in cluster.sessions:
+                    del cluster.sessions[_digest(request.link)]
+                else:
+                    user.ClearField("invitation")
+            session = self._add(cluster, token, user, life)
+            tx.update(cluster)
+            return session
+
+        try:
+            session = await self._store.update(open_it)
+        except PermissionDenied as error:
+            await self._store.update(lambda tx: _end_sessions_of_subject(tx, claims))
+            caller = Caller(Kind.CALLER_USER, address=request.address, user=claims.name[:63] or "unnamed")
+            self._record(caller, "single sign-on", str(error))
+            raise
+        caller = Caller(Kind.CALLER_USER, address=request.address, user=session.user, user_role=session.role)
+        self._record(caller, "link" if request.link else "single sign-on")
+        return OpenSessionResponse(token=token, session=session)
+
+    async def GetSession(self, request: GetSessionRequest, context: Any) -> GetSessionResponse:
+        """Raises NotFound."""
+        return GetSessionResponse(session=self._find(self._store.cluster or Cluster(), request.token))
+
+    async def CloseSession(self, request: CloseSessionRequest, context: Any) -> CloseSessionResponse:
+        """Does nothing for one that has ended."""
+
+        def close(tx: Transaction) -> None:
+            cluster = _copy(tx)
+            if _digest(request.token) in cluster.sessions:
+                del cluster.sessions[_digest(request.token)]
+                tx.update(cluster)
+
+        await self._store.update(close)
+        return CloseSessionResponse()
+
+    async def GetSignOn(self, request: GetSignOnRequest, context: Any) -> GetSignOnResponse:
+        """Empty without a provider."""
+        return GetSignOnResponse(config=(self._store.cluster or Cluster()).spec.dashboard.sign_on)
+
+    def _find(self, cluster: Cluster, token: str) -> BrowserSession:
+        session = cluster.sessions.get(_digest(token)) or _invitation(cluster, token)
+        if session is None or not self._holds(cluster, session):
+            raise NotFound(_ENDED)
+        return session
+
+    def _holds(self, cluster: Cluster, session: BrowserSession) -> bool:
+        user = cluster.users.get(session.user)
+        return (
+            user is not None
+            and (user.serial, user.role, user.stacks) == (session.serial, session.role, session.stacks)
+            and self._clock.now() < seconds(session.expires_at)
+        )
+
+    def _add(self, cluster: Cluster, token: str, user: User, life: float, is_link: bool = False) -> BrowserSession:
+        """Also drops those that have ended."""
+        ended = [key for key, one in cluster.sessions.items() if not self._holds(cluster, one)]
+        for key in ended:
+            del cluster.sessions[key]
+        own = [key for key, one in cluster.sessions.items() if (one.user, one.is_link) == (user.name, is_link)]
+        for key in sorted(own, key=lambda key: -seconds(cluster.sessions[key].expires_at))[_MOST_OF_USER - 1 :]:
+            del cluster.sessions[key]
+        session = _session_of(user, timestamp(self._clock.now() + life), is_link)
+        cluster.sessions[_digest(token)].CopyFrom(session)
+        return session
+
+    def _signed_on(self, cluster: Cluster, claims: OpenSessionRequest.Claims) -> User:
+        """The user of these claims, created or changed to have the rights of their groups. Raises PermissionDenied."""
+        config = cluster.spec.dashboard.sign_on
+        if not config.issuer or claims.issuer != config.issuer or not claims.subject:
+            raise PermissionDenied("this provider is not the swarm's")
+        role, stacks = rights_of(config, claims.groups)
+        if not role:
+            raise PermissionDenied(f"no group of {claims.name} has a role in this swarm")
+        # Only the subject identifies: at many providers users choose their own names.
+        user = next((one for one in cluster.users.values() if one.subject == _subject(claims)), None)
+        if user is None:
+            if not USER_NAME.fullmatch(claims.name):
+                raise PermissionDenied(f"the name {claims.name!r} has other signs than letters, digits, _ . @ and -")
+            if claims.name in cluster.users:
+                raise PermissionDenied(f"another user is called {claims.name}: an admin can remove that one")
+            if len(cluster.users) >= _MOST_USERS:
+                raise PermissionDenied(f"the swarm has {_MOST_USERS} users, which is the limit")
+            user = cluster.users[claims.name]
+            user.name, user.subject, user.serial = claims.name, _subject(claims), secrets.token_hex(16)
+            user.created_at.CopyFrom(timestamp(self._clock.now()))
+        user.role, user.stacks[:] = role, stacks
+        return user
+
+    def _record(self, caller: Caller, subject: str, error: str = "") -> None:
+        if self._note is not None:
+            self._note(methods()["/flota.v1.Sessions/OpenSession"], caller, User(name=subject))(error)
+
+
+def end_sessions(cluster: Cluster, users: Iterable[str]) -> None:
+    """Remove the sessions and links of these users from a cluster that is about to be stored."""
+    names = set(users)
+    for key in [key for key, session in cluster.sessions.items() if session.user in names]:
+        del cluster.sessions[key]
+
+
+def _session_of(user: User, end: Timestamp, is_link: bool) -> BrowserSession:
+    return BrowserSession(
+        user=user.name, serial=user.serial, role=user.role, stacks=user.stacks, expires_at=end, is_link=is_link
+    )
+
+
+def _invitation(cluster: Cluster, secret: str) -> BrowserSession | None:
+    """An invitation with this secret, as a link."""
+    digest = bytes.fromhex(_digest(secret))
+    user = next((one for one in cluster.users.values() if one.invitation.secret_hash == digest), None)
+    return _session_of(user, user.invitation.expires_at, is_link=True) if user is not None else None
+
+
+def _end_sessions_of_subject(tx: Transaction, claims: OpenSessionRequest.Claims) -> None:
+    cluster = _copy(tx)
+    before = len(cluster.sessions)
+    end_sessions(cluster, (user.name for user in cluster.users.values() if user.subject == _subject(claims)))
+    if len(cluster.sessions) < before:
+        tx.update(cluster)
+
+
+def _subject(claims: OpenSessionRequest.Claims) -> str:
+    return f"{claims.issuer} {claims.subject}"
+
+
+def _digest(token: str) -> str:
+    return hashlib.sha256(token.encode()).hexdigest()
+
+
+def _with_route(tx: Transaction) -> Cluster:
+    tx.check_level("a session of the dashboard", LEVEL)
+    cluster = _copy(tx)
+    if not host_of(cluster):
+        raise FailedPrecondition("the dashboard has no route: an admin gives it one (flota dashboard --route HOST)")
+    return cluster
+
+
+def _copy(tx: Transaction) -> Cluster:
+    cluster = Cluster()
+    cluster.CopyFrom(next(iter(tx.clusters), cluster))
+    return cluster

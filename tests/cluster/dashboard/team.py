@@ -1,0 +1,120 @@
+"""The dashboard at its route in a lab: a browser that finds the host, invitations, and an OpenID provider."""
+
+import os
+import re
+import signal
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+
+from playwright.sync_api import Browser, Page
+
+from flota.lab import Lab
+from flota.node.dashboard import server_certificate
+from flota.specs.dashboard import CALLBACK
+from tests.cluster.dashboard.scene import new_page
+from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS, require
+
+DOMAIN = "corp.test"
+HOST = f"admin.{DOMAIN}"
+SITE = f"shop.{DOMAIN}"
+CLIENT_SECRET = "the client's secret"
+
+
+def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET") -> int:
+    """The status from the front door of w1, whose certificate `root` must have signed; 0 without an answer."""
+    try:
+        with closing(HTTPConnection(host)) as connection:
+            plain = socket.create_connection((lab.nodes["w1"].address, 443), timeout=30)
+            connection.sock = ssl.create_default_context(cadata=root).wrap_socket(plain, server_hostname=host)
+            connection.request(method, path)
+            return connection.getresponse().status
+    except (OSError, HTTPException):
+        return 0
+
+
+def give_route(lab: Lab) -> str:
+    """Returns the root of its certificate, once it answers."""
+    require("haproxy")
+    m1 = lab.nodes["m1"]
+    m1.flota("swarm", "update", "--internal-domain", DOMAIN)
+    assert f"https://{HOST}" in m1.flota("dashboard", "--route", HOST)
+    wait_until(lambda: "BEGIN" in m1.flota("swarm", "ca", "--internal", check=False), "the internal root exists")
+    root = m1.flota("swarm", "ca", "--internal")
+    wait_until(lambda: ask(lab, root, HOST) == 401, "the dashboard answers at its route")
+    return root
+
+
+def add_site(lab: Lab) -> None:
+    """A service of the shop with a route."""
+    lab.nodes["m1"].flota(
+        "service", "create", "-d", "--name=shop_site", "--label=com.docker.stack.namespace=shop", f"--route={SITE}",
+        "--replicas=2", "--env=CURRENCY=EUR", "--env=DB_PASSWORD=hush", "--limit-memory=64M", "--stop-grace-period=1s",
+        "--mount=type=tmpfs,dst=/www", "busybox:latest", "sh", "-c", "echo hi >/www/index.html; exec httpd -fh /www",
+    )  # fmt: skip
+
+
+def resolving(lab: Lab) -> list[str]:
+    """Chromium's arguments: hosts of the domain are at w1, which is no manager."""
+    return ["--no-proxy-server", f"--host-resolver-rules=MAP *.{DOMAIN} {lab.nodes['w1'].address}"]
+
+
+def invite(lab: Lab, name: str, *rights: str) -> str:
+    """The link of a new invitation."""
+    said = lab.nodes["m1"].exec(["flota", "user", "invite", name, *rights]).stderr
+    link = re.search(r"https://\S+", said)
+    assert link is not None, said
+    return link[0]
+
+
+def enter(browser: Browser, link: str, **look: object) -> Page:
+    """A new browser that has accepted the invitation."""
+    page = new_page(browser, f"https://{HOST}", **look)
+    page.goto(link)
+    page.get_by_role("button", name="Open the dashboard").click()
+    page.wait_for_selector(".summary")
+    return page
+
+
+@contextmanager
+def provider(address: str, folder: Path, users: Sequence[str], inside: Sequence[str] = ()) -> Iterator[str]:
+    """Canaille at HOST:PORT, behind the command `inside`; gives its certificate. Users are NAME=GROUP."""
+    require("canaille")
+    certificate, key = server_certificate([address.rpartition(":")[0]])
+    (folder / "cert.pem").write_bytes(certificate)
+    (folder / "key.pem").write_bytes(key)
+    script = Path(__file__).with_name("canaille_server.py")
+    python = Path(TOOLS["canaille"]).with_name("python")
+    command = [*inside, python, "-P", script, address, folder, f"https://{HOST}{CALLBACK}", *users]
+    with (
+        (folder / "log").open("w") as log,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True) as process,
+    ):
+        try:
+            assert any(line == "ready\n" for line in process.stdout), (folder / "log").read_text()
+            yield certificate.decode()
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def sign_on(browser: Browser, name: str, path: str = "/") -> Page:
+    """A new browser that has logged in at the provider, and is back."""
+    page = new_page(browser, f"https://{HOST}")
+    page.goto(path)
+    page.get_by_role("link", name="Log in with single sign-on").click()
+    log_in_at_provider(page, name)
+    page.wait_for_url(f"https://{HOST}/**")
+    return page
+
+
+def log_in_at_provider(page: Page, name: str) -> None:
+    page.locator("input[name=login]").fill(name)
+    page.keyboard.press("Enter")
+    page.locator("input[name=password]").fill(f"{name}-word")
+    page.keyboard.press("Enter")
+    page.locator("#accept").click()

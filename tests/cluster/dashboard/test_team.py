@@ -1,0 +1,180 @@
+"""A viewer, a stack's operator and an admin at the dashboard's route, by invitation and by a provider."""
+
+import re
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, Page, expect
+
+from flota.lab import Lab
+from tests.cluster.dashboard import team
+from tests.cluster.dashboard.scene import chromium, deploy, flota_at
+from tests.cluster.dashboard.team import HOST, ask, enter, invite, sign_on
+from tests.cluster.labs import lab_up
+from tests.cluster.waiting import wait_until
+
+pytestmark = [pytest.mark.xdist_group("dashboard-team"), pytest.mark.soak]
+expect.set_options(timeout=60_000)
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    with lab_up(managers=3, workers=1) as lab:
+        deploy(lab, tmp_path_factory.mktemp("shop"))
+        team.add_site(lab)
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def root(lab: Lab) -> str:
+    return team.give_route(lab)
+
+
+@pytest.fixture(scope="module")
+def browser(lab: Lab, root: str) -> Iterator[Browser]:
+    with chromium(*team.resolving(lab)) as browser:
+        yield browser
+
+
+def offered(page: Page, path: str) -> list[str]:
+    """The buttons and links that would change something."""
+    page.goto(path)
+    found = page.locator("main :is(form[method=post] button, a[href$='/edit'], a[href$='/shell'], a[href^='/new-'])")
+    return [text.strip() for text in found.all_text_contents()]
+
+
+def check_viewer(page: Page) -> None:
+    for path in ("/", "/services", "/services/shop_web", "/services/shop_web/revisions", "/stacks", "/stacks/shop",
+                 "/nodes", "/nodes/w1", "/resources/secrets", "/resources/backups"):  # fmt: skip
+        assert offered(page, path) == [], path
+    expect(page.get_by_role("link", name="Team")).to_have_count(0)
+    assert page.goto("/audit").status == 403
+
+
+def check_operator(page: Page) -> None:
+    page.goto("/")
+    expect(page.locator(".own")).to_contain_text("shop_web")
+    assert "Restart" in offered(page, "/services/shop_web")
+    assert "Shell" not in offered(page, "/services/shop_web")
+    assert offered(page, "/services/watcher") == offered(page, "/nodes/w1") == []
+    page.goto("/services")
+    expect(page.locator("tbody th").first).to_contain_text("shop_")
+
+
+def check_admin(page: Page) -> None:
+    assert "Drain" in offered(page, "/nodes/w1")
+    assert "Invite" in offered(page, "/users")
+
+
+def test_a_viewer_finds_the_first_answers(lab: Lab, root: str, browser: Browser) -> None:
+    link = invite(lab, "vera", "--role", "viewer")
+    assert ask(lab, root, HOST, link.removeprefix(f"https://{HOST}")) == 200, "a preview does not use the link up"
+    page = enter(browser, link)
+    assert ask(lab, root, HOST, link.removeprefix(f"https://{HOST}"), "POST") == 401
+    page.keyboard.press("/")
+    page.keyboard.type(f"https://{team.SITE}/")
+    expect(page.locator("#found [aria-selected=true]")).to_contain_text("shop_site")
+    page.keyboard.press("Enter")
+    row = page.locator("#addresses tbody tr")
+    expect(row.get_by_role("link")).to_have_attribute("href", f"https://{team.SITE}")
+    expect(row).to_contain_text("until 20")
+
+    def counted() -> bool:
+        ask(lab, root, team.SITE)
+        page.wait_for_timeout(200)
+        return row.locator("td").first.inner_text() != "0"
+
+    wait_until(counted, "requests are counted")
+    lab.nodes["m1"].flota("service", "create", "-d", "--name", "broken", "--restart-condition", "none",
+                          "busybox:latest", "sh", "-c", "echo no database >&2; exit 3")  # fmt: skip
+    page.goto("/")
+    page.locator(".alerts a", has_text="broken").click()
+    expect(page.locator("#crash")).to_contain_text("exit status 3")
+    expect(page.locator("#crash pre")).to_have_text("no database")
+    assert page.errors == []
+    check_viewer(page)
+    page.goto("/")
+    post = "async (body) => (await fetch('/services/shop_web/stop', {method: 'POST', body: new URLSearchParams(body)}))"
+    said = page.evaluate(f"{post}.text()", {"csrf": page.locator("input[name=csrf]").first.input_value()})
+    assert "needs the role operator" in said, "the managers decide, not the page"
+
+
+def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser) -> None:
+    m1 = lab.nodes["m1"]
+    page = enter(browser, invite(lab, "otto", "--role", "operator", "--stack", "shop"))
+    check_operator(page)
+    page.goto("/resources/secrets")
+    row = page.locator("tr", has_text="shop_api-key")
+    row.get_by_text("Rotate", exact=True).click()
+    row.get_by_label("Content").fill("another key")
+    row.get_by_role("button", name="Rotate shop_api-key").click()
+    expect(page.locator("#notes")).to_contain_text("the update of shop_api has begun")
+    assert "shop_api-key.2" in m1.flota("service", "inspect", "shop_api")
+    page.goto("/services/shop_mail")
+    page.get_by_text("More", exact=True).click()
+    page.get_by_role("button", name="Make a webhook").click()
+    hook = re.fullmatch(rf"curl -X POST https://{HOST}(/hooks/\S+)", page.locator("#command").inner_text())
+    assert hook is not None
+    wait_until(lambda: ask(lab, root, HOST, hook[1], "POST") == 200, "the webhook answers at the route")
+    m1.flota("service", "create", "-d", "--name", "shop_held", "--label", "com.docker.stack.namespace=shop",
+             "--replicas", "0", "--mount", "type=bind,src=/etc,dst=/x", "busybox:latest")  # fmt: skip
+    wait_until(lambda: "Restart" in offered(page, "/services/shop_held"), "the page knows the service")
+    assert "Take the newest image" not in offered(page, "/services/shop_held")
+    page.goto("/services/shop_web")
+    m1.flota("user", "update", "otto", "--role", "viewer")
+    expect(page.locator("h1")).to_have_text("Log in to flota")
+
+
+def test_an_admin_invites_and_reads_the_audit_log(lab: Lab, browser: Browser) -> None:
+    page = enter(browser, invite(lab, "ada", "--role", "admin"))
+    check_admin(page)
+    page.get_by_role("form", name="Invite a user").get_by_label("Name").fill("nina")
+    page.get_by_role("button", name="Invite", exact=True).click()
+    guest = enter(browser, page.locator("#link").inner_text())
+    page.goto("/users")
+    page.locator("tr", has_text="nina").get_by_role("button", name="Remove").click()
+    page.get_by_role("button", name="Yes").click()
+    expect(guest.locator("h1")).to_have_text("Log in to flota")
+    wait_until(lambda: "RemoveUser" in page.goto("/audit?user=ada").text(), "the removal is in the audit log")
+    address = page.locator("tr", has_text="RemoveUser").locator("[data-label=From]").inner_text()
+    assert address not in ("", *(node.address for node in lab.nodes.values())), "the browser's own address"
+    page.goto("/services/shop_db")
+    page.get_by_role("link", name="Shell").click()
+    expect(page.locator(".xterm-rows")).to_contain_text("#")
+    assert page.errors == []
+
+
+def test_groups_of_a_provider_become_roles(lab: Lab, browser: Browser) -> None:
+    w1, users = lab.nodes["w1"], ("sam=staff", "sue=shop-team", "sol=ops", "gus=guests")
+    address = f"{w1.address}:9443"
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        team.provider(address, Path(scratch), users, ["nsenter", f"--target={w1.pid}", "--net", "--"]),
+    ):
+        (secret := Path(scratch) / "secret").write_text(f"{team.CLIENT_SECRET}\n")
+        groups = [f"--oidc-group={one}" for one in ("staff=viewer", "shop-team=operator:shop", "ops=admin")]
+        flota_at(lab.nodes["m1"].host)("dashboard", f"--oidc-issuer=https://{address}", "--oidc-client=flota", *groups,
+                                       f"--oidc-secret-file={secret}", f"--oidc-root={scratch}/cert.pem")  # fmt: skip
+        check_viewer(sign_on(browser, "sam"))
+        check_operator(sign_on(browser, "sue"))
+        admin = sign_on(browser, "sol", "/nodes")
+        expect(admin).to_have_url(f"https://{HOST}/nodes")
+        check_admin(admin)
+        expect(sign_on(browser, "gus").get_by_role("alert")).to_contain_text("No group of gus@corp.test has a role")
+    admin.get_by_role("button", name="Log out").click()
+    expect(admin.locator("h1")).to_have_text("Log in to flota")
+
+
+def test_a_session_holds_on_whichever_manager_lives(lab: Lab, browser: Browser) -> None:
+    page = enter(browser, invite(lab, "max", "--role", "operator"))
+    page.goto("/services/shop_mail")
+    # Front doors try the managers in the order of their addresses.
+    lab.kill("m1")
+    expect(page.locator("#lost")).to_be_hidden()
+    other = page.context.new_page()
+    wait_until(lambda: other.goto("/").status == 200 and not other.locator("#stale").count(), "another one serves")
+    page.get_by_label("Replicas", exact=True).fill("3")
+    page.get_by_role("button", name="Scale").click()
+    expect(page.locator("#notes")).to_contain_text("is scaled to 3")

@@ -1,0 +1,12 @@
+"""The dashboard's host in a real HAProxy: no router gets its requests."""
+
+from flota.v1.front_door import DASHBOARD
+from tests.cluster.door.loopback import Door, service, state_of
+
+
+def test_no_router_outranks_the_dashboard_and_it_is_never_plain(front: Door, program: int) -> None:
+    labels = {"traefik.http.routers.all.rule": "PathPrefix(`/`)", "traefik.http.routers.all.priority": "1000000"}
+    dashboard = service(DASHBOARD, "admin.tls.test", port=8443)
+    front.serve(state_of([service("greedy", labels=labels, port=program), dashboard], tasks=0))
+    assert front.ask("http://admin.tls.test/x").headers["location"] == "https://admin.tls.test/x"
+    assert "location" not in front.ask("http://other.tls.test/x").headers

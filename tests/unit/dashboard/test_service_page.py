@@ -1,0 +1,122 @@
+"""What a service's page answers, the figures behind it, and the forms of secrets and configs."""
+
+import re
+import time
+from pathlib import Path
+
+import pytest
+
+from flota.client import services
+from flota.dashboard import details, usage_file
+from flota.dashboard.figures import STEP, Figures
+from flota.door.configuration import backend_name
+from flota.door.model import Target
+from flota.door.traffic import route_counters
+from flota.v1.control_pb2 import GetConfigRequest
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.releases_pb2 import Gate
+from flota.v1.routes_pb2 import HttpRoute
+from flota.v1.specs_pb2 import ServiceSpec
+from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
+from flota.v1.types_pb2 import TaskState
+from tests.unit.dashboard.conftest import Site
+
+
+def door(process: int, requests: int, errors: int) -> StatsResponse:
+    stats = RouteStats(service_id="s", route="a.test", requests=requests, errors=errors, latency_seconds=0.02)
+    return StatsResponse(node_id="n", door_process=process, routes=[stats])
+
+
+def test_requests_are_counted_once_across_processes_of_the_front_door() -> None:
+    figures, now = Figures(None), time.time()
+    for age, answer in enumerate([door(2, 7, 1), door(1, 1010, 52), door(1, 1000, 50)][::-1]):
+        figures.take_requests(answer, now - (3 - age) * STEP)
+    assert details.figures(figures.lately("s", "a.test")) == ("17", "3 (17.6 %)", "20 ms")
+    figures.forget({"s"})
+    assert sum(one.requests for _, one in figures.requests("s", far=True)) == 17
+
+
+def test_the_front_door_counts_by_route() -> None:
+    route = HttpRoute(host="a.test", path="/api")
+    header = "# pxname,hrsp_1xx,hrsp_2xx,hrsp_3xx,hrsp_4xx,hrsp_5xx,hrsp_other,rtime\n"
+    text = f"{header}{backend_name(route)},0,7,0,1,2,0,30\nnobody,0,0,0,9,0,0,0\n"
+    expected = RouteStats(service_id="s", route="a.test/api", requests=10, errors=2, latency_seconds=0.03)
+    assert route_counters(text, [Target("web", route, {}, "s")]) == [expected]
+
+
+def test_usage_survives_a_restart_and_a_bad_file_is_ignored(tmp_path: Path) -> None:
+    before, after, now, path = Figures(None), Figures(None), time.time(), tmp_path / "usage"
+    for age in range(200, 0, -1):
+        before.take("n", [TaskStats(task_id="t", memory={"used": age})], lambda _: "s", now - age * STEP)
+        before.take_replicas("s", age, True, now - age * STEP)
+    usage_file._write(before.export(), path)
+    usage_file.load(after, path)
+    for figures in (before, after):
+        figures.take_replicas("s", 9, True, now)
+    assert after.export() == before.export()
+    assert [used.memory for _, used in after.points("s", far=False)][-3:] == [3, 2, 1]
+    path.write_bytes(path.read_bytes()[:100])
+    usage_file.load(after, path)
+    assert after.export() == before.export()
+
+
+def test_the_newest_crash_with_its_signal() -> None:
+    def task(name: str, at: int, code: int) -> Task:
+        status = {"state": TaskState.TASK_STATE_FAILED, "timestamp": {"seconds": at}, "container": {"exit_code": code}}
+        return Task(id=name, status=status)
+
+    crash = details.last_crash([task("a", 10, 1), task("b", 20, 137)], 0)
+    assert (crash.task_id, crash.status, crash.count_of_failed) == ("b", "exit status 137 (SIGKILL)", 2)
+    assert details.last_crash([task("a", 10, 1)], 15) is None
+
+
+async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:
+    await site.create("web")
+    changed = Service()
+    changed.CopyFrom(next(iter(site.cluster.tables.services.values())))
+    container = changed.spec.task.container
+    container.env.extend(["MODE=fast", "DB=postgres://a:b@db/x"])
+    container.mounts.add(source="/etc/web", target="/data", read_only=True)
+    changed.spec.task.resources.limits.nano_cpus = 500_000_000
+    changed.spec.canary.steps.add(percent=10)
+    counts = {"canary": {"requests": 200, "errors": 5}, "baseline": {"requests": 1800, "seconds": 36}}
+    changed.gate.CopyFrom(Gate(stage=Gate.STAGE_CANARY, percent=10, **counts))
+    site.cluster.tables.put("service", changed)
+    page = await site.get("/services/web")
+    for text in ("<dd>fast", "show</summary>postgres", "0.5 CPU", "read-only", "5 (2.5 %)", "20 ms", "/web/abort"):
+        assert text in page
+    assert "<script>alert" not in page
+
+
+@pytest.mark.parametrize("kind", ["secrets", "configs"])
+async def test_a_rotation_updates_the_services_and_keeps_the_file_name(site: Site, kind: str) -> None:
+    word, session = kind.removesuffix("s"), site.cluster.session
+    await site.create("web")
+    assert "the content is empty" in await site.post(f"/resources/{kind}", name="key")
+    assert "key is created" in await site.post(f"/resources/{kind}", name="key", content="first")
+    await site.until(lambda: getattr(site.cluster.tables, kind))
+    [old] = getattr(site.cluster.tables, kind)
+
+    def use(spec: ServiceSpec) -> None:
+        getattr(spec.task.container, kind).add(**{f"{word}_id": old, f"{word}_name": "key", "file": {"name": "key"}})
+
+    def used():
+        return getattr(next(iter(site.cluster.tables.services.values())).spec.task.container, kind)
+
+    await services.change(session, "web", use)
+    await site.until(used)
+    page = await site.post(f"/resources/{kind}/{old}/rotate", content="second\r\nline")
+    assert "key.2 is created, and the update of web has begun" in page
+    await site.until(lambda: getattr(used()[0], f"{word}_id") != old)
+    assert (getattr(used()[0], f"{word}_name"), used()[0].file.name) == ("key.2", "key")
+    if kind == "configs":
+        stored = await session.control.GetConfig(GetConfigRequest(config_id=used()[0].config_id))
+        assert stored.config.spec.data == b"second\nline"
+
+
+async def test_cells_have_their_labels_for_phones(site: Site) -> None:
+    await site.create("web")
+    for path in ("/services", "/services/web", "/nodes", "/nodes/w1", "/resources/networks", "/audit"):
+        for head, body in re.findall(r'class="rows".*?<thead>(.*?)</thead>(.*?)</tr>', await site.get(path), re.S):
+            labels = re.findall(r"<th(?: [^>]*)?>([^<]+)</th>", head)[1:]
+            assert re.findall(r'data-label="([^"]+)"', body) == labels, path

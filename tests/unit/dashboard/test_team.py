@@ -1,0 +1,208 @@
+"""Sessions, roles and the team's pages, before the real control API. TLS is in tests/cluster/dashboard."""
+
+import re
+import time
+from collections.abc import AsyncIterator
+
+import aiohttp
+import grpc
+import pytest
+from aiohttp.test_utils import TestServer
+from joserfc import jwt
+from joserfc.errors import JoseError
+from joserfc.jwk import ECKey, KeySet
+
+from flota.cli.session import Session
+from flota.dashboard.actions import own_path
+from flota.dashboard.people import SESSION_COOKIE, People
+from flota.dashboard.serving import make_app
+from flota.dashboard.sign_on import verified
+from flota.manager.access import audit
+from flota.specs.dashboard import ROLES, parse_group, rights_of
+from flota.specs.ownership import STACK
+from flota.v1.audit_pb2 import AuditRecord
+from flota.v1.control_pb2 import CreateServiceRequest, GetClusterRequest, ListRoutesRequest, UpdateClusterRequest
+from flota.v1.sessions_pb2 import GetSessionRequest, GetSignOnRequest, OpenSessionRequest
+from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
+from flota.v1.users_pb2 import InviteUserRequest, RemoveUserRequest, UpdateUserRequest
+from tests.unit.cli.daemon import Daemon
+from tests.unit.dashboard.conftest import Site
+
+HOST = "admin.example.com"
+ISSUER = "https://id.example.com"
+GROUPS = ("staff=viewer", "shop=operator:shop", "blog=operator:blog", "dev=operator", "ops=admin")
+
+
+async def configure(session: Session, route: str = HOST, groups: tuple[str, ...] = GROUPS, secret: str = "") -> None:
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    config = cluster.spec.dashboard
+    config.port, config.route = 8443, route
+    provider = SignOnConfig(issuer=ISSUER, client_id="flota", client_secret=secret, groups=map(parse_group, groups))
+    config.sign_on.CopyFrom(provider)
+    await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
+
+
+async def create(session: Session, name: str, stack: str = "", host: str = "") -> None:
+    spec = ServiceSpec()
+    spec.annotations.name, spec.task.container.image = name, "web:1"
+    spec.annotations.labels.update({STACK: stack} if stack else {})
+    if host:
+        spec.routes.add(host=host)
+    await session.control.CreateService(CreateServiceRequest(spec=spec))
+
+
+@pytest.fixture
+async def routed(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+    """A manager's dashboard, whose requests all come from a front door."""
+    monkeypatch.setattr(People, "is_relayed", lambda *_: True)
+    session = Session(daemon.host)
+    await configure(session, secret="hush")
+    await create(session, "blog_web", "blog")
+    await create(session, "shop_web", "shop", "shop.example.com")
+    server = TestServer(make_app(session, 8443, connect=lambda *_: Session(daemon.host)), host="127.0.0.1")
+    await server.start_server()
+    try:
+        async with aiohttp.ClientSession(headers={"Host": HOST}, cookie_jar=aiohttp.DummyCookieJar()) as client:
+            site = Site(server, daemon, client)
+            await site.until(lambda: not site.cluster.trouble)
+            yield site
+    finally:
+        await server.close()
+        await session.close()
+
+
+async def log_in(site: Site, name: str, role: str, *stacks: str) -> str:
+    """Returns the path of the link."""
+    invited = await site.cluster.session.users.InviteUser(InviteUserRequest(name=name, role=ROLES[role], stacks=stacks))
+    path = f"/invite/{invited.secret}"
+    assert f"Welcome, {name}" in await site.get(path)
+    async with site.client.post(site.url(path), allow_redirects=False) as answer:
+        cookie = answer.cookies[SESSION_COOKIE]
+    assert (cookie["secure"], cookie["httponly"]) == (True, True)
+    site.client.headers["Cookie"] = f"{SESSION_COOKIE}={cookie.value}"
+    site.csrf = re.findall(r'name="csrf" value="([^"]+)"', await site.get("/"))[0]
+    return path
+
+
+async def offered(site: Site, path: str) -> set[str]:
+    page = (await site.get(path)).partition("<main")[2].partition("</main>")[0]
+    return set(re.findall(r'method="post" action="([^"]+)"', page) + re.findall(r'"([^"]+/(?:edit|shell))"', page))
+
+
+async def test_an_invitation_opens_one_session(routed: Site) -> None:
+    assert "single sign-on" in await routed.get("/services", 401)
+    link = await log_in(routed, "ann", "viewer")
+    assert "was used already" in await routed.get(link, 401)
+    async with routed.client.post(routed.url("/leave"), data={"csrf": routed.csrf}) as answer:
+        assert answer.status == 401, "the cookie is sent again, and the cluster no longer knows it"
+
+
+async def test_an_invitation_is_no_cookie(routed: Site) -> None:
+    invited = await routed.cluster.session.users.InviteUser(InviteUserRequest(name="ann", role=ROLES["admin"]))
+    routed.client.headers["Cookie"] = f"{SESSION_COOKIE}={invited.secret}"
+    await routed.get("/", 401)
+
+
+async def test_a_session_ends_for_good_with_a_change_of_its_user(routed: Site) -> None:
+    users = routed.cluster.session.users
+    await log_in(routed, "ann", "admin")
+    for role in ("viewer", "admin"):
+        await users.UpdateUser(UpdateUserRequest(name="ann", role=ROLES[role]))
+        await routed.get("/", 401)
+    await log_in(routed, "ann", "admin")
+    await users.RemoveUser(RemoveUserRequest(name="ann"))
+    await routed.get("/", 401)
+
+
+async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
+    await log_in(routed, "vera", "viewer")
+    for path in ("/", "/services/shop_web", "/stacks", "/stacks/shop", "/nodes", "/nodes/w1", "/resources/secrets"):
+        assert await offered(routed, path) == set(), path
+    await log_in(routed, "otto", "operator", "shop")
+    assert "/services/shop_web/scale" in await offered(routed, "/services/shop_web")
+    assert await offered(routed, "/stacks") == {"/stacks/shop/edit"}
+    assert await offered(routed, "/services/blog_web") == await offered(routed, "/nodes/w1") == set()
+    for path in ("/", "/services", "/stacks"):
+        page = await routed.get(path)
+        assert page.index("shop_web") < page.index("blog_web"), path
+
+
+async def test_an_admin_invites_changes_and_removes(routed: Site) -> None:
+    await log_in(routed, "ada", "admin")
+    assert f"https://{HOST}/invite/" in await routed.post("/users", name="ben", role="operator", stacks="shop, blog")
+    assert "ben is operator of wiki<" in await routed.post("/users/ben/role", role="operator", stacks="wiki")
+    assert "ben is viewer<" in await routed.post("/users/ben/role", role="viewer", stacks="wiki")
+    assert "/users/ben/" not in await routed.post("/users/ben/remove")
+    assert f"https://{HOST}/hooks/" in await routed.post("/services/shop_web/hook")
+    records = [AuditRecord(who="user ben", call="RemoveNode", error="no"), AuditRecord(who="root", call="UpdateNode")]
+    routed.daemon.run(routed.daemon.cluster.store.update(lambda tx: audit.write(tx, records)))
+    for query, calls in (("q=node", "UpdateNode RemoveNode"), ("user=ben", "RemoveNode"), ("refused=1", "RemoveNode")):
+        assert re.findall(r'"Call">(\w+)', await routed.get(f"/audit?{query}")) == calls.split()
+
+
+async def test_routes_are_listed_found_and_kept_apart_from_the_dashboard(routed: Site) -> None:
+    session = routed.cluster.session
+    await log_in(routed, "vera", "viewer")
+    for path in ("/services", "/services/shop_web"):
+        assert 'href="http://shop.example.com"' in await routed.get(path)
+    assert "/services/shop_web" in await routed.get("/search?q=https://shop.example.com/")
+    listed = await session.control.ListRoutes(ListRoutesRequest())
+    assert HOST in [route.host for one in listed.services for route in one.routes]
+    with pytest.raises(grpc.aio.AioRpcError, match="leads to the dashboard already"):
+        await create(session, "other", host=HOST)
+    with pytest.raises(grpc.aio.AioRpcError, match="leads to service shop_web already"):
+        await configure(session, "shop.example.com")
+
+
+async def test_the_provider_decides_who_and_the_groups_what(routed: Site) -> None:
+    session = routed.cluster.session
+
+    async def sign_on(subject: str, name: str, *groups: str) -> GetSessionRequest:
+        claims = OpenSessionRequest.Claims(issuer=ISSUER, subject=subject, name=name, groups=groups)
+        return GetSessionRequest(token=(await session.sessions.OpenSession(OpenSessionRequest(claims=claims))).token)
+
+    first = await sign_on("1", "sue", "shop")
+    assert (await session.sessions.GetSession(first)).session.stacks == ["shop"]
+    with pytest.raises(grpc.aio.AioRpcError, match="another user is called sue"):
+        await sign_on("2", "sue", "ops")
+    with pytest.raises(grpc.aio.AioRpcError, match="no group of sue has a role"):
+        await sign_on("1", "sue", "guests")
+    with pytest.raises(grpc.aio.AioRpcError, match="has ended"):
+        await session.sessions.GetSession(first)
+    second = await sign_on("1", "renamed", "ops")
+    assert (await session.sessions.GetSession(second)).session.user == "sue"
+    shown = (await session.control.GetCluster(GetClusterRequest())).cluster
+    assert (len(shown.sessions), shown.spec.dashboard.sign_on.client_secret) == (0, "")
+    await configure(session, groups=("ops=viewer",))
+    with pytest.raises(grpc.aio.AioRpcError, match="has ended"):
+        await session.sessions.GetSession(second)
+    assert (await session.sessions.GetSignOn(GetSignOnRequest())).config.client_secret == "hush"
+    assert "another browser" in await routed.get("/sign-on/callback?code=1&state=2", 401)
+
+
+@pytest.mark.parametrize(
+    ("groups", "role", "stacks"),
+    [(["staff", "shop", "blog"], "operator", ["blog", "shop"]), (["shop", "dev"], "operator", []),
+     (["shop", "ops"], "admin", []), (["guests"], "", [])],
+)  # fmt: skip
+def test_the_highest_role_of_all_groups_counts(groups: list[str], role: str, stacks: list[str]) -> None:
+    assert rights_of(SignOnConfig(groups=map(parse_group, GROUPS)), groups) == (ROLES.get(role, 0), stacks)
+
+
+@pytest.mark.parametrize("wrong", [{"iss": "https://other"}, {"aud": "other"}, {"nonce": "other"}, {"exp": 1}, None])
+def test_an_id_token_must_be_for_this_sign_in(wrong: dict | None) -> None:
+    key, other = (ECKey.generate_key("P-256", {"kid": "1"}) for _ in range(2))
+    claims = {"iss": ISSUER, "sub": "1", "aud": "flota", "nonce": "n", "iat": int(time.time()), "exp": time.time() + 60}
+
+    def check(claims: dict, signer: ECKey) -> dict:
+        token = {"id_token": jwt.encode({"alg": "ES256", "kid": "1"}, claims, signer)}
+        return verified(SignOnConfig(issuer=ISSUER, client_id="flota"), token, KeySet([key]), "n")
+
+    assert check(claims, key)["sub"] == "1"
+    with pytest.raises(JoseError):
+        check(claims | (wrong or {}), key if wrong else other)
+
+
+@pytest.mark.parametrize("where", ["//example.com", "/\\example.com", "https://example.com", "/\t/example.com", ""])
+def test_redirects_stay_on_this_server(where: str) -> None:
+    assert (own_path(where), own_path("/nodes?a=b")) == ("/", "/nodes?a=b")
