@@ -16,7 +16,7 @@ from flota.base import child
 from flota.base.logging import configure
 from flota.client.errors import ClientError
 from flota.client.session import Session
-from flota.dashboard.serving import serve_people
+from flota.dashboard.listening import serve_people
 from flota.rpc.auth.identity import Identity
 
 # Seconds between checks for a replaced identity.

@@ -78,12 +78,13 @@ async def invite(request: web.Request) -> web.StreamResponse:
         call.role, stacks = await _rights(request)
         call.stacks.extend(sorted(stacks))
     answer = await session_of(request).users.InviteUser(call)
+    line = Invitation(answer.root_digest, answer.secret, tuple(answer.managers))
 
     async def make() -> Mapping[str, Any]:
         return {
             "user": _row(answer.user),
             "url": invitation_url(request.app[CLUSTER].cluster, answer.secret),
-            "command": f"flota context add swarm {Invitation(answer.root_digest, answer.secret, tuple(answer.managers))}",
+            "command": f"flota context add swarm {line}",
         }
 
     return await show(request, "invited.html", make, live=False)

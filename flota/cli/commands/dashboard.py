@@ -63,8 +63,8 @@ async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool
         click.echo((await session.sessions.CreateLink(CreateLinkRequest())).url)
     if not is_setting and not link:
         from flota.base.logging import configure
+        from flota.dashboard.listening import serve
         from flota.dashboard.opening import links
-        from flota.dashboard.serving import serve
 
         configure("dashboard")
         await serve(session, port, links(no_browser))

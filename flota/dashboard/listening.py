@@ -1,0 +1,108 @@
+"""Where the dashboard listens: on loopback for its own user, or with TLS on a manager for users and front doors."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
+from cryptography import x509
+
+from flota.client.errors import ClientError
+from flota.dashboard.access import Visitors
+from flota.dashboard.people import PersonSession
+from flota.dashboard.serving import VISITORS, make_app
+from flota.rpc.auth.identity import Identity
+from flota.rpc.channels import MANAGER_NAME
+from flota.v1.local_pb2 import InfoRequest
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+
+
+def names_of(certificate: Path) -> list[str]:
+    """The host names in a server's certificate."""
+    found = x509.load_pem_x509_certificate(certificate.read_bytes())
+    names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    addresses = names.get_values_for_type(x509.IPAddress)
+    return [
+        *(name.lower() for name in names.get_values_for_type(x509.DNSName)),
+        *(f"[{address}]" if address.version == 6 else str(address) for address in addresses),
+    ]
+
+
+async def serve_people(
+    session: Session, listen: str, tls: Path, identity: Identity, ready: Callable[[], Awaitable[None]]
+) -> None:
+    """Serve users and front doors at HOST:PORT until `ready` returns, from the manager with this identity.
+
+    `tls` has the server's own cert.pem and key.pem. Raises ClientError.
+    """
+    host, _, port = listen.rpartition(":")
+    peers = (await session.local.Info(InfoRequest())).managers
+    address = next((peer.address for peer in peers if peer.node_id == identity.node_id), "")
+    if not address:
+        raise ClientError("this machine is no manager, or does not know yet where it can be reached")
+    connect = functools.partial(PersonSession, session.host, identity, address)
+    try:
+        context, for_nodes = _tls(tls, identity), _tls(identity.directory, identity)
+
+        def choose(connection: Any, name: str | None, _: object) -> None:
+            # Front doors verify the manager by the cluster's root.
+            if name == MANAGER_NAME:
+                connection.context = for_nodes
+
+        context.sni_callback = choose
+        runner = await _runner(make_app(session, int(port), names_of(tls / "cert.pem"), connect, tls / "usage"))
+        try:
+            await web.TCPSite(runner, host.strip("[]"), int(port), ssl_context=context).start()
+            await ready()
+        finally:
+            await runner.cleanup()
+    except (OSError, ValueError, x509.ExtensionNotFound) as error:
+        raise ClientError(f"cannot serve {listen} with cert.pem and key.pem of {tls}: {error}") from None
+
+
+def _tls(directory: Path, identity: Identity) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    # Webhooks are authorized by their token instead.
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.load_verify_locations(cadata=identity.root_pem.decode())
+    context.load_cert_chain(directory / "cert.pem", directory / "key.pem")
+    return context
+
+
+def _own_usage_file(session: Session) -> Path:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    return cache / "flota" / f"usage-{hashlib.sha256(session.host.encode()).hexdigest()[:16]}"
+
+
+async def _runner(app: web.Application) -> web.AppRunner:
+    runner = web.AppRunner(app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
+    await runner.setup()
+    return runner
+
+
+async def serve(session: Session, port: int, ready: Callable[[str, Visitors], Awaitable[None]]) -> None:
+    """Serve this machine until cancelled. `ready` is called with the address and the source of login links."""
+    listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        listener.bind(("127.0.0.1", port))
+    except OSError as error:
+        listener.close()
+        raise ClientError(f"cannot listen on 127.0.0.1:{port}: {error.strerror} (--port takes another one)") from None
+    port = listener.getsockname()[1]
+    app = make_app(session, port, usage=_own_usage_file(session))
+    runner = await _runner(app)
+    try:
+        await web.SockSite(runner, listener).start()
+        await ready(f"http://127.0.0.1:{port}", app[VISITORS])
+    finally:
+        await runner.cleanup()
