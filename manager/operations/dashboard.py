@@ -5,12 +5,14 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists
 from flota.specs.dashboard import LEVEL, host_of
 from flota.v1.objects_pb2 import Cluster
+from flota.v1.specs_pb2 import DashboardConfig
+from flota.v1.types_pb2 import PortConfig
 
 
 def admit_dashboard(tx: Transaction, changed: Cluster, stored: Cluster) -> None:
     """Keep the secret that clients never see, and end the sessions that the change outdates.
 
-    Raises FailedPrecondition (the feature level), AlreadyExists (a service has the host).
+    Raises FailedPrecondition (the feature level), AlreadyExists (a service has the host or the port).
     """
     new, old = changed.spec.dashboard, stored.spec.dashboard
     if new.route or new.sign_on.issuer:
@@ -18,10 +20,22 @@ def admit_dashboard(tx: Transaction, changed: Cluster, stored: Cluster) -> None:
     is_same_client = (new.sign_on.issuer, new.sign_on.client_id) == (old.sign_on.issuer, old.sign_on.client_id)
     if is_same_client and new.sign_on.issuer and not new.sign_on.client_secret:
         new.sign_on.client_secret = old.sign_on.client_secret
+    if host_of(changed) and (host_of(changed), new.port) != (host_of(stored), old.port):
+        _check_free(tx, new)
     if host_of(changed) != host_of(stored):
         changed.ClearField("sessions")
-        for service in tx.services if host_of(changed) else ():
-            if any(route.host == new.route for route in service.spec.routes):
-                raise AlreadyExists(f"host {new.route} leads to service {service.spec.annotations.name} already")
     elif not is_same_client or (new.sign_on.groups, new.sign_on.claim) != (old.sign_on.groups, old.sign_on.claim):
         end_sessions(changed, (user.name for user in changed.users.values() if user.subject))
+
+
+def _check_free(tx: Transaction, config: DashboardConfig) -> None:
+    for service in tx.services:
+        name = service.spec.annotations.name
+        if any(route.host == config.route for route in service.spec.routes):
+            raise AlreadyExists(f"host {config.route} leads to service {name} already")
+        ports = (*service.spec.endpoint.ports, *service.endpoint.ports)
+        if any((port.protocol, port.published_port) == (PortConfig.PROTOCOL_TCP, config.port) for port in ports):
+            raise AlreadyExists(
+                f"service {name} publishes port {config.port}, at which front doors would reach the dashboard: choose "
+                "another with flota swarm update --dashboard PORT"
+            )

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from playwright.sync_api import Browser, Page, sync_playwright
 
@@ -129,7 +129,7 @@ def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int 
     return page
 
 
-def visit(browser: Browser, link: str, **look: object) -> Page:
+def visit(browser: Browser, link: str, **look: Any) -> Page:
     """A page that came in by the one-time link."""
     page = new_page(browser, link.partition("/enter")[0], **look)
     page.goto(link)

@@ -13,6 +13,7 @@ from joserfc.errors import JoseError
 from joserfc.jwk import ECKey, KeySet
 
 from flota.cli.session import Session
+from flota.client import services
 from flota.dashboard.actions import own_path
 from flota.dashboard.people import SESSION_COOKIE, People
 from flota.dashboard.serving import make_app
@@ -152,6 +153,9 @@ async def test_routes_are_listed_found_and_kept_apart_from_the_dashboard(routed:
         await create(session, "other", host=HOST)
     with pytest.raises(grpc.aio.AioRpcError, match="leads to service shop_web already"):
         await configure(session, "shop.example.com")
+    await services.change(session, "blog_web", lambda spec: spec.endpoint.ports.add(target_port=1, published_port=8443))
+    with pytest.raises(grpc.aio.AioRpcError, match="blog_web publishes port 8443"):
+        await configure(session, "other.example.com")
 
 
 async def test_the_provider_decides_who_and_the_groups_what(routed: Site) -> None:
