@@ -12,7 +12,6 @@ from playwright.sync_api import Browser, Page, expect
 from flota.lab import Lab
 from tests.cluster.dashboard import team
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, visit
-from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 
 # Chromium can make WebP of a PNG: a third of its size.
@@ -88,7 +87,7 @@ def team_pictures(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
 
 def main(folder: Path) -> None:
     """Make them all."""
-    with tempfile.TemporaryDirectory() as scratch, lab_up(managers=3, workers=2) as lab:
+    with tempfile.TemporaryDirectory() as scratch, team.lab_with_doors(managers=3, workers=2) as lab:
         deploy(lab, Path(scratch))
         team.add_site(lab)
         root = team.give_route(lab)

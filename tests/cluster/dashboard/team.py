@@ -11,12 +11,14 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Browser, Page
 
 from flota.lab import Lab
 from flota.node.dashboard import server_certificate
 from flota.specs.dashboard import CALLBACK
 from tests.cluster.dashboard.scene import new_page
+from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS, require
 
@@ -24,6 +26,13 @@ DOMAIN = "corp.test"
 HOST = f"admin.{DOMAIN}"
 SITE = f"shop.{DOMAIN}"
 CLIENT_SECRET = "the client's secret"
+
+
+def lab_with_doors(managers: int, workers: int) -> Lab:
+    """Its nodes find HAProxy."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=os.pathsep)
+        return lab_up(managers, workers)
 
 
 def ask(lab: Lab, root: str, host: str, path: str = "/", method: str = "GET") -> int:
@@ -46,7 +55,7 @@ def give_route(lab: Lab) -> str:
     assert f"https://{HOST}" in m1.flota("dashboard", "--route", HOST)
     wait_until(lambda: "BEGIN" in m1.flota("swarm", "ca", "--internal", check=False), "the internal root exists")
     root = m1.flota("swarm", "ca", "--internal")
-    wait_until(lambda: ask(lab, root, HOST) == 401, "the dashboard answers at its route")
+    wait_until(lambda: ask(lab, root, HOST) == 401, "the dashboard answers at its route", step=0.2)
     return root
 
 

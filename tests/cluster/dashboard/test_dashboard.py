@@ -16,7 +16,6 @@ from playwright.sync_api import Browser, Page, expect
 from flota.lab import Lab
 from tests.cluster.dashboard import team
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, flota_at, visit
-from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("dashboard")
@@ -27,7 +26,7 @@ FAINT = (Path(__file__).parent / "faint.js").read_text()
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with lab_up(managers=3, workers=2) as lab:
+    with team.lab_with_doors(managers=3, workers=2) as lab:
         deploy(lab, tmp_path_factory.mktemp("shop"))
         yield lab
 

@@ -12,7 +12,6 @@ from flota.lab import Lab
 from tests.cluster.dashboard import team
 from tests.cluster.dashboard.scene import chromium, deploy, flota_at
 from tests.cluster.dashboard.team import HOST, ask, enter, invite, sign_on
-from tests.cluster.labs import lab_up
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.xdist_group("dashboard-team"), pytest.mark.soak]
@@ -21,7 +20,7 @@ expect.set_options(timeout=60_000)
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    with lab_up(managers=3, workers=1) as lab:
+    with team.lab_with_doors(managers=3, workers=1) as lab:
         deploy(lab, tmp_path_factory.mktemp("shop"))
         team.add_site(lab)
         yield lab
