@@ -68,10 +68,10 @@ def flota_at(host: str) -> Callable[..., None]:
     return run
 
 
-def deploy(lab: Lab, folder: Path) -> None:
-    """The application, and a service on every node."""
+def deploy(lab: Lab, folder: Path, *, small: bool = False) -> None:
+    """The application, if `small` with single replicas, and a service on every node."""
     (folder / "key").write_text("f0e1d2c3\n")
-    (folder / "compose.yml").write_text(SHOP)
+    (folder / "compose.yml").write_text(re.sub(r"replicas: \d+", "replicas: 1", SHOP) if small else SHOP)
     flota = flota_at(lab.nodes["m1"].host)
     flota("stack", "deploy", "--detach", "-c", str(folder / "compose.yml"), "shop")
     flota("service", "create", "--detach", "--name", "watcher", "--mode", "global", "busybox:latest", "sleep", "100000")

@@ -21,7 +21,7 @@ expect.set_options(timeout=60_000)
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     with team.lab_with_doors(managers=3, workers=1) as lab:
-        deploy(lab, tmp_path_factory.mktemp("shop"))
+        deploy(lab, tmp_path_factory.mktemp("shop"), small=True)
         team.add_site(lab)
         yield lab
 
