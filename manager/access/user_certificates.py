@@ -13,7 +13,7 @@ from flota.manager.ca.certificates import BACKDATE, Signer
 from flota.manager.ca.service import certificate_life
 from flota.manager.clock import seconds, timestamp
 from flota.rpc.auth.authentication import issued_by, key_digest
-from flota.rpc.errors import InvalidArgument
+from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 
@@ -22,7 +22,9 @@ MOST_KEYS = 10
 
 
 def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.timedelta | None = None) -> bytes:
-    """PEM of a certificate and its chain; records it in `user`. Raises InvalidArgument."""
+    """PEM of a certificate and its chain; records it in `user`. Raises InvalidArgument, FailedPrecondition."""
+    if user.subject:
+        raise FailedPrecondition(f"user {user.name} logs in by single sign-on, and gets no certificate")
     at = datetime.datetime.fromtimestamp(now, datetime.UTC)
     signer = Signer.of(cluster.root_ca)
     chain, serial, end = signer.sign_user(

@@ -8,6 +8,7 @@ Once stored an object is never changed in place; a change is a new message with 
 from collections import abc as _abc
 from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
+from flota.v1 import sessions_pb2 as _sessions_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import types_pb2 as _types_pb2
 from flota.v1 import users_pb2 as _users_pb2
@@ -1569,6 +1570,27 @@ class Cluster(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class SessionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _sessions_pb2.BrowserSession: ...
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _sessions_pb2.BrowserSession | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     META_FIELD_NUMBER: _builtins.int
     SPEC_FIELD_NUMBER: _builtins.int
@@ -1586,6 +1608,7 @@ class Cluster(_message.Message):
     FLOATING_ADDRESS_SUCCESSORS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_RETRIES_FIELD_NUMBER: _builtins.int
     RENUMBERING_FIELD_NUMBER: _builtins.int
+    SESSIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     subnet_length: _builtins.int
     data_path_port: _builtins.int
@@ -1631,6 +1654,10 @@ class Cluster(_message.Message):
     def renumbering(self) -> Global___Renumbering:
         """The last request."""
 
+    @_builtins.property
+    def sessions(self) -> _containers.MessageMap[_builtins.str, _sessions_pb2.BrowserSession]:
+        """Of the dashboard, by the SHA-256 of their tokens. Never shown."""
+
     def __init__(
         self,
         *,
@@ -1651,10 +1678,11 @@ class Cluster(_message.Message):
         floating_address_successors: _abc.Iterable[_builtins.str] | None = ...,
         certificate_retries: _abc.Mapping[_builtins.str, Global___CertificateRetry] | None = ...,
         renumbering: Global___Renumbering | None = ...,
+        sessions: _abc.Mapping[_builtins.str, _sessions_pb2.BrowserSession] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
