@@ -481,6 +481,59 @@ class NetworkService(_message.Message):
 Global___NetworkService: _TypeAlias = NetworkService  # noqa: Y015
 
 @_typing.final
+class WanNode(_message.Message):
+    """WanNode is a node of a swarm that is not in one private network, as the other end of a tunnel."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    VTEP_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    OPEN_ADDRESS_FIELD_NUMBER: _builtins.int
+    LOCAL_ADDRESS_FIELD_NUMBER: _builtins.int
+    INSIDE_FIELD_NUMBER: _builtins.int
+    MTU_FIELD_NUMBER: _builtins.int
+    RELAY_FIELD_NUMBER: _builtins.int
+    REQUIRED_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    vtep: _builtins.str
+    """As in its NetworkPeers."""
+    open_address: _builtins.str
+    """Where nodes in other places reach it; empty = it has to reach them."""
+    local_address: _builtins.str
+    """Where its neighbours reach it."""
+    inside: _builtins.bool
+    """In the managers' private network: two such nodes need no tunnel."""
+    mtu: _builtins.int
+    """Of its interface."""
+    relay: _builtins.bool
+    """It passes packets on between nodes that have no tunnel of their own. One node at most."""
+    required: _builtins.bool
+    """Nothing is sent to it in the clear while its tunnel is silent."""
+    @_builtins.property
+    def key(self) -> _types_pb2.TunnelKey: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        vtep: _builtins.str = ...,
+        key: _types_pb2.TunnelKey | None = ...,
+        open_address: _builtins.str = ...,
+        local_address: _builtins.str = ...,
+        inside: _builtins.bool = ...,
+        mtu: _builtins.int = ...,
+        relay: _builtins.bool = ...,
+        required: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "inside", b"inside", "key", b"key", "local_address", b"local_address", "mtu", b"mtu", "open_address", b"open_address", "relay", b"relay", "required", b"required", "vtep", b"vtep"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WanNode: _TypeAlias = WanNode  # noqa: Y015
+
+@_typing.final
 class AssignmentChange(_message.Message):
     """AssignmentChange says that the worker needs a thing, or needs it no longer. Removals carry keys only, and may name a
     thing that the worker never had.
@@ -508,6 +561,7 @@ class AssignmentChange(_message.Message):
     NETWORK_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
+    WAN_NODE_FIELD_NUMBER: _builtins.int
     action: Global___AssignmentChange.Action.ValueType
     @_builtins.property
     def task(self) -> _objects_pb2.Task:
@@ -534,6 +588,10 @@ class AssignmentChange(_message.Message):
 
     @_builtins.property
     def service(self) -> Global___NetworkService: ...
+    @_builtins.property
+    def wan_node(self) -> Global___WanNode:
+        """Before all else. Only to nodes that have reported a NodeReach.key."""
+
     def __init__(
         self,
         *,
@@ -544,12 +602,13 @@ class AssignmentChange(_message.Message):
         network: _objects_pb2.Network | None = ...,
         peer: Global___NetworkPeer | None = ...,
         service: Global___NetworkService | None = ...,
+        wan_node: Global___WanNode | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "item", b"item", "network", b"network", "peer", b"peer", "secret", b"secret", "service", b"service", "task", b"task"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["config", b"config", "item", b"item", "network", b"network", "peer", b"peer", "secret", b"secret", "service", b"service", "task", b"task", "wan_node", b"wan_node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "item", b"item", "network", b"network", "peer", b"peer", "secret", b"secret", "service", b"service", "task", b"task"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "config", b"config", "item", b"item", "network", b"network", "peer", b"peer", "secret", b"secret", "service", b"service", "task", b"task", "wan_node", b"wan_node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_item: _TypeAlias = _typing.Literal["task", "secret", "config", "network", "peer", "service"]  # noqa: Y015
+    _WhichOneofReturnType_item: _TypeAlias = _typing.Literal["task", "secret", "config", "network", "peer", "service", "wan_node"]  # noqa: Y015
     _WhichOneofArgType_item: _TypeAlias = _typing.Literal["item", b"item"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_item) -> _WhichOneofReturnType_item | None: ...
 

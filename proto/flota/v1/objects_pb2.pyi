@@ -162,6 +162,7 @@ class NodeDescription(_message.Message):
     DOOR_FAULTS_FIELD_NUMBER: _builtins.int
     NETWORK_DEVICES_FIELD_NUMBER: _builtins.int
     COPIES_VOLUMES_FIELD_NUMBER: _builtins.int
+    REACH_FIELD_NUMBER: _builtins.int
     PREFETCHES_IMAGES_FIELD_NUMBER: _builtins.int
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
     RENUMBERS_NETWORKS_FIELD_NUMBER: _builtins.int
@@ -222,6 +223,10 @@ class NodeDescription(_message.Message):
         """
 
     @_builtins.property
+    def reach(self) -> Global___NodeReach:
+        """How other nodes reach it (node_reach.py); unset = an older worker."""
+
+    @_builtins.property
     def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ranges that it has addresses in or routes to (address_ranges.py): networks keep clear of them."""
 
@@ -245,18 +250,65 @@ class NodeDescription(_message.Message):
         door_faults: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         network_devices: _abc.Iterable[_builtins.str] | None = ...,
         copies_volumes: _builtins.bool = ...,
+        reach: Global___NodeReach | None = ...,
         prefetches_images: _builtins.bool = ...,
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
         renumbers_networks: _builtins.bool = ...,
         boot_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
+
+@_typing.final
+class NodeReach(_message.Message):
+    """NodeReach is what a node knows of its place in the network."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    LOCAL_ADDRESS_FIELD_NUMBER: _builtins.int
+    TRANSLATED_FIELD_NUMBER: _builtins.int
+    LEADS_TO_MANAGERS_FIELD_NUMBER: _builtins.int
+    MTU_FIELD_NUMBER: _builtins.int
+    UNREACHED_FIELD_NUMBER: _builtins.int
+    local_address: _builtins.str
+    """The address of its interface for overlay traffic."""
+    translated: _builtins.bool
+    """No interface has its data_path_address."""
+    leads_to_managers: _builtins.bool
+    """Its connections to managers begin at local_address."""
+    mtu: _builtins.int
+    """Of that interface."""
+    @_builtins.property
+    def key(self) -> _types_pb2.TunnelKey:
+        """Of its tunnels to nodes in other places; unset = it has no WireGuard."""
+
+    @_builtins.property
+    def unreached(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Some of the nodes with an open address whose tunnel is silent, by id."""
+
+    def __init__(
+        self,
+        *,
+        key: _types_pb2.TunnelKey | None = ...,
+        local_address: _builtins.str = ...,
+        translated: _builtins.bool = ...,
+        leads_to_managers: _builtins.bool = ...,
+        mtu: _builtins.int = ...,
+        unreached: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "leads_to_managers", b"leads_to_managers", "local_address", b"local_address", "mtu", b"mtu", "translated", b"translated", "unreached", b"unreached"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeReach: _TypeAlias = NodeReach  # noqa: Y015
 
 @_typing.final
 class NodeUsage(_message.Message):

@@ -10,6 +10,7 @@ from flota.v1 import releases_pb2 as _releases_pb2
 from flota.v1 import routes_pb2 as _routes_pb2
 from flota.v1 import schedules_pb2 as _schedules_pb2
 from flota.v1 import types_pb2 as _types_pb2
+from flota.v1 import users_pb2 as _users_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
@@ -879,20 +880,102 @@ class DashboardConfig(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PORT_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    SIGN_ON_FIELD_NUMBER: _builtins.int
     port: _builtins.int
     """0 = none does."""
+    route: _builtins.str
+    """The host at which the front door passes requests on to that port; empty = none."""
+    @_builtins.property
+    def sign_on(self) -> Global___SignOnConfig:
+        """Unset = only links open a session there."""
+
     def __init__(
         self,
         *,
         port: _builtins.int = ...,
+        route: _builtins.str = ...,
+        sign_on: Global___SignOnConfig | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sign_on", b"sign_on"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["port", b"port", "route", b"route", "sign_on", b"sign_on"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DashboardConfig: _TypeAlias = DashboardConfig  # noqa: Y015
+
+@_typing.final
+class SignOnConfig(_message.Message):
+    """SignOnConfig names an OpenID Connect provider, and the roles that its groups have."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Group(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: _builtins.int
+        ROLE_FIELD_NUMBER: _builtins.int
+        STACKS_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
+        role: _users_pb2.UserRole.ValueType
+        @_builtins.property
+        def stacks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+            """As User.stacks."""
+
+        def __init__(
+            self,
+            *,
+            name: _builtins.str = ...,
+            role: _users_pb2.UserRole.ValueType = ...,
+            stacks: _abc.Iterable[_builtins.str] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "role", b"role", "stacks", b"stacks"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ISSUER_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_SECRET_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    ROOT_FIELD_NUMBER: _builtins.int
+    issuer: _builtins.str
+    client_id: _builtins.str
+    client_secret: _builtins.str
+    """Never shown. Empty in an update = as before, if issuer and client stay."""
+    claim: _builtins.str
+    """The claim that has a user's groups; empty = groups. Dots lead into objects."""
+    root: _builtins.str
+    """PEM of the root that the provider's certificate is signed with; empty = the well-known ones."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___SignOnConfig.Group]: ...
+    @_builtins.property
+    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Beside openid; empty = profile, email, and groups if the provider has that scope."""
+
+    def __init__(
+        self,
+        *,
+        issuer: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        client_secret: _builtins.str = ...,
+        groups: _abc.Iterable[Global___SignOnConfig.Group] | None = ...,
+        claim: _builtins.str = ...,
+        scopes: _abc.Iterable[_builtins.str] | None = ...,
+        root: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "client_id", b"client_id", "client_secret", b"client_secret", "groups", b"groups", "issuer", b"issuer", "root", b"root", "scopes", b"scopes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SignOnConfig: _TypeAlias = SignOnConfig  # noqa: Y015
 
 @_typing.final
 class AcmeConfig(_message.Message):
