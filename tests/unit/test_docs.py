@@ -87,7 +87,8 @@ USERS_PAGES = [
 ]
 HISTORY = re.compile(
     r"\btests/|\btest_\w+|\ba050446|\b8374647|\bcommit `?[0-9a-f]{7}|(?<![\d.])0\.1\.0(?!\.?\d)"
-    r"|\b(?:earlier|older) (?:release|flota|manager|worker|node)|feature level",
+    r"|\b(?:earlier|older) (?:release|flota|manager|worker|node)|feature level"
+    r"|\breleases? (?:before \d|that (?:has no|does not|can do))",
     re.IGNORECASE,
 )
 

@@ -56,7 +56,7 @@ def node(info: InfoResponse, client_version: str) -> Iterator[Finding]:
         case InfoResponse.STATE_ACTIVE if info.error.startswith("no session with a manager"):
             yield failure("swarm", info.error, f"tasks run on meanwhile; {NO_LEADER} on one that is left")
         case InfoResponse.STATE_ACTIVE if info.error:
-            yield failure("swarm", info.error, "flota service logs and journalctl -u flota say more")
+            yield failure("swarm", info.error, "journalctl -u flota says more")
         case InfoResponse.STATE_ACTIVE:
             yield ok("swarm", f"in a swarm, as node {info.node_id}")
         case InfoResponse.STATE_INACTIVE:
@@ -189,7 +189,9 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
     reached = sum(1 for each in managers if each.manager_status.reachability == reachable)
     spare = reached - (len(managers) // 2 + 1)
     told = f"{reached} of {len(managers)} managers reachable"
-    if spare <= 0 and len(managers) > 1:
+    if spare < 0 and len(managers) > 1:
+        yield failure("managers", f"{told}: the quorum is lost", NO_LEADER)
+    elif spare == 0 and len(managers) > 1:
         yield failure("managers", f"{told}: no other may fail", "bring one back, or promote another node")
     elif len(managers) > 1 and len(managers) % 2 == 0:
         yield warning("managers", f"{told}; an even number is no safer than one less", "promote or demote one")
