@@ -66,7 +66,9 @@ async def distribute(
         try:
             async with slots:
                 if source_id:
-                    request = CopyPackageRequest(node_id=node.id, source_id=source_id, version=file.package.version)
+                    request = CopyPackageRequest(
+                        node_id=node.id, source_id=source_id, version=file.package.version, sha256=file.package.sha256
+                    )
                     kept = await session.upgrades.CopyPackage(request, timeout=_TRANSFER_TIMEOUT)
                 else:
                     kept = await session.upgrades.PutPackage(_parts(node.id, file), timeout=_TRANSFER_TIMEOUT)
@@ -102,9 +104,9 @@ async def _parts(node_id: str, file: PackageFile) -> AsyncIterator[PackagePart]:
 
 
 async def swarm_package(session: Session, nodes: Sequence[Node], architecture: str, folder: Path) -> PackageFile:
-    """Fetch the package of the leader's release into `folder`: from a manager, else from a worker.
+    """Fetch the package of the leader's release into `folder`. Raises CommandFailed, AioRpcError.
 
-    Raises CommandFailed, AioRpcError.
+    Only managers are asked: a worker's package would run as root on the new machine, which may become a manager.
     """
     leader = next((node for node in nodes if node.manager_status.leader), None)
     if leader is None:
@@ -113,9 +115,9 @@ async def swarm_package(session: Session, nodes: Sequence[Node], architecture: s
     why = own.error or ("its flota is too old to keep packages" if not own.architecture else "")
     if why:
         raise CommandFailed(f"the swarm has no package to give ({name_of(leader)}: {why}): give --package FILE")
-    why = "no node has that architecture and release"
+    why = "no manager has that architecture and release"
     managers = [node for node in nodes if is_manager(node) and node.id != leader.id]
-    for group in ([leader], managers, [node for node in nodes if not is_manager(node)]):
+    for group in ([leader], managers):
         for release in await _releases(session, group):
             if (release.running, release.architecture) == (own.running, architecture):
                 try:

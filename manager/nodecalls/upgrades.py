@@ -99,10 +99,14 @@ class UpgradeCalls(upgrades_pb2_grpc.NodeUpgradesServicer):
         return await self._put(first.node_id, first, parts)
 
     async def CopyPackage(self, request: CopyPackageRequest, context: Any) -> Package:
-        """Raises what GetPackage and PutPackage raise."""
+        """Raises FailedPrecondition, and what GetPackage and PutPackage raise."""
         wanted = GetPackageRequest(node_id=request.source_id, version=request.version)
         async with aclosing(self.GetPackage(wanted, context)) as parts:
-            return await self._put(request.node_id, await anext(parts, PackagePart()), parts)
+            first = await anext(parts, PackagePart())
+            # The receiver checks the content against this description.
+            if not request.sha256 or first.package.sha256 != request.sha256:
+                raise FailedPrecondition(f"node {request.source_id} has another package of flota {request.version}")
+            return await self._put(request.node_id, first, parts)
 
     async def _put(self, node_id: str, first: PackagePart, rest: AsyncIterator[PackagePart]) -> Package:
         broken: list[FlotaError] = []

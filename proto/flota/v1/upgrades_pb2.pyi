@@ -204,21 +204,25 @@ class CopyPackageRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     SOURCE_ID_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node that is to keep the package."""
     source_id: _builtins.str
     """The node that has it."""
     version: _builtins.str
+    sha256: _builtins.str
+    """The digest that the package must have: a node is not trusted with what another one installs."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         source_id: _builtins.str = ...,
         version: _builtins.str = ...,
+        sha256: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "source_id", b"source_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "sha256", b"sha256", "source_id", b"source_id", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
