@@ -8,6 +8,12 @@ from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked
 
 COMMANDS = 3
 CONTAINERS = ("sh", "-c", "pgrep -x busybox | sort | xargs")
+PINNED = "flota service create --quiet --name pinned --constraint node.hostname==w1 --init busybox:latest sleep 1000000"
+# Files, mounts, devices, firewall rules and processes of flota; the brackets keep this line from finding itself.
+LEFT = (
+    "{ ls -d /var/lib/* /usr/lib/* /usr/bin/*; cat /proc/mounts; ip -br link; nft list tables; ps -eo args; }"
+    " | grep -E '[/ ]f[l]ota([/ _-]|$)|^f[l]-|c[o]nmon'; true"
+)
 
 
 def with_user(machine: Machine, key: str, user: str = "root") -> str:
@@ -90,11 +96,14 @@ def add(typed: Typing, machines: Machines) -> None:
 
     typed.say("\n# It goes again, and so does the first manager; a volume's data stays.")
     worker.inside("sh", "-c", "flota volume create precious && echo 1 > /var/lib/flota/volumes/precious/_data/file")
+    ann(PINNED)
+    expect(ann("! flota node rm --uninstall w1"), "no other node may run service pinned", "nothing was changed")
+    ann("flota service rm pinned")
     with machines.client.asking(typed.transcript, asked(*all_[1:])):
         expect(ann("flota node rm --uninstall w1"), "keeps the data of volume precious")
         ann("flota node rm --uninstall m1")
     worker.inside("sh", "-ec", "test -s /var/lib/flota/volumes/precious/_data/file; test ! -e /usr/bin/flota")
-    if typed(all_[0], "ls -d /var/lib/flota /usr/lib/flota 2>/dev/null; pgrep -l 'conmon|flota'; true").strip():
+    if typed(all_[0], LEFT).strip():
         raise Wrong("something of flota is left")
     if sorted(line.split()[0] for line in ann(NODES).splitlines()) != ["m2", "m3"]:
         raise Wrong("m2 and m3 were to be left")

@@ -24,7 +24,8 @@ else
   # For the command itself.
   "$here/provision.sh" --deb "$deb"
 fi
-flota node add --init --manager "${managers[@]}"
+flota node add --init "${managers[0]}"
+[ ${#managers[@]} = 1 ] || flota node add --manager "${managers[@]:1}"
 [ ${#workers[@]} = 0 ] || flota node add "${workers[@]}"
 # This machine is a manager: its commands need no SSH.
 flota context use default >/dev/null

@@ -19,6 +19,6 @@ again=
 [ $# -lt 3 ] || apt-get install -qs --no-install-recommends --allow-downgrades "$3" 2>&1 </dev/null 9>&- \
   | grep -q ' 0 newly installed' || apt-get update -q >log 2>&1 </dev/null 9>&-
 # Keep changed configuration files.
-apt-get install -qy --no-install-recommends --allow-downgrades $again -o DPkg::Lock::Timeout=300 \
+apt-get install -qy --no-install-recommends --no-remove --allow-downgrades $again -o DPkg::Lock::Timeout=300 \
   -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "${3:-flota=$version}" >log 2>&1 </dev/null 9>&-
 echo $? >outcome.new && sync outcome.new && mv outcome.new outcome

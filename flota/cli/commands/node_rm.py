@@ -20,7 +20,7 @@ from flota.client.errors import Missing
     "-f",
     "--force",
     is_flag=True,
-    help="Remove the node even if it is up; with --uninstall: even if volumes or containers are left on it.",
+    help="Remove the node even if it is up; with --uninstall: even if a service, volume, image or container needs it.",
 )
 @click.option(
     "--uninstall",
@@ -40,7 +40,7 @@ async def rm(session: Session, nodes: tuple[str, ...], force: bool, uninstall: b
     """Remove nodes that are down; their certificates are refused from then on.
 
     With --uninstall the node may be up: its tasks and volumes move to other nodes, and flota's package, images and
-    state are removed from the machine. The data of volumes is never deleted.
+    state are removed from the machine. The data of named volumes is never deleted.
     """
     from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
 

@@ -92,6 +92,9 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 # The swarm of an earlier run.
                 session = await stack.enter_async_context(connect(remembering.address(first.machine.destination)))
                 nodes = await _nodes(session)
+                found = checks.init_obstacles([one.facts for one in candidates], nodes)
+                _refuse([f"{first.machine.destination}: {text}" for text in found])
+                first.say("has begun a swarm already")
                 managers = _managers(nodes)
                 _refuse(await _each(candidates, look))
         await _check(candidates, _Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
@@ -196,6 +199,8 @@ async def _check(
         found = [*checks.membership_obstacles(facts, nodes), *checks.name_obstacles(facts, earlier, nodes)]
         if not found and not facts.node_id:
             found += checks.joining_obstacles(facts, candidate.is_manager, managers)
+            if len(candidates) > 1 and (address := wanted.advertise_address) and address not in facts.interfaces:
+                found.append(f"it has no interface {address}, which --advertise-addr must name for several machines")
             found += await _choose_package(candidate, packages)
             for text in checks.warnings(facts, managers) if not found else ():
                 candidate.machine.warn(text)
@@ -241,7 +246,7 @@ async def _install(candidate: _Candidate) -> None:
     machine, package = candidate.machine, candidate.file.package
     path = f"{_KEPT}/{file_name(package)}"
     candidate.say(f"copying flota {package.version} ({package.size / 1e6:.0f} MB)")
-    receive = f'umask 022 && mkdir -p /var/lib/flota && umask 077 && mkdir -p {_KEPT} && cat >"$0.part"'
+    receive = f'umask 066 && mkdir -p /var/lib/flota && umask 077 && mkdir -p {_KEPT} && cat >"$0.part"'
     await machine.run("sh", "-c", receive, path, given=candidate.file.path.read_bytes(), limit=_UPLOAD_TIMEOUT)
     candidate.say("installing")
     await machine.script("install.sh", path, package.sha256, limit=_INSTALL_TIMEOUT)

@@ -36,7 +36,20 @@ def membership_obstacles(facts: Facts, nodes: Sequence[Node]) -> Iterator[str]:
     elif facts.state in ("error", "locked", "pending"):
         yield f"it is in a swarm, in the state {facts.state}: {facts.error or 'see flota info there'}"
     elif facts.node_id and all(node.id != facts.node_id for node in nodes):
-        yield "it is a node of another swarm: run flota swarm leave there, which stops its tasks"
+        yield (
+            "it is a node of another swarm than this command's (flota context ls): to take it out of that one, drain "
+            "it and run flota swarm leave there"
+        )
+
+
+def init_obstacles(machines: Sequence[Facts], nodes: Sequence[Node]) -> Iterator[str]:
+    """For --init on a manager. New machines join its swarm only if an earlier run of this command may have made it."""
+    named = {facts.node_id for facts in machines}
+    if "" in named and (others := sorted(node.description.hostname for node in nodes if node.id not in named)):
+        yield (
+            f"it is a manager of a swarm already, with {', '.join(others[:3])}{', …' if others[3:] else ''}: to add "
+            "machines to that swarm, leave out --init"
+        )
 
 
 def installation_obstacles(facts: Facts) -> Iterator[str]:

@@ -26,6 +26,7 @@ class Facts:
     clock_offset: float = 0.0
     free_bytes: int | None = None
     listening: frozenset[tuple[str, int]] = frozenset()
+    interfaces: frozenset[str] = frozenset()
     # The address ranges that it has addresses in or routes to.
     ranges: Sequence[Range] = ()
     # The managers whose port it can connect to, as host and port.
@@ -40,6 +41,8 @@ class Facts:
     is_manager: bool = False
     # It has the files of a swarm's member, whether or not a daemon runs.
     has_membership: bool = False
+    # The number of its containers without a service, running or not.
+    containers: int = 0
 
 
 def host_and_port(address: str) -> tuple[str, str]:
@@ -85,6 +88,7 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         clock_offset=offset,
         free_bytes=min((int(free) << 10 for free in said["free"]), default=None),
         listening=frozenset((line[:3], int(line[4:], 16)) for line in said["listens"]),
+        interfaces=frozenset(said["interface"]),
         ranges=collapsed(parsed(said["range"])),
         reaches=frozenset(line.partition(" ")[::2] for line in said["reaches"]),
         installed=one("installed"),
@@ -94,4 +98,5 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         node_id=swarm.get("NodeID", ""),
         is_manager=bool(swarm.get("ControlAvailable")),
         has_membership=bool(one("member")),
+        containers=len(said["container"]),
     )

@@ -14,6 +14,8 @@ for table in tcp tcp6 udp udp6; do
     case "$table $state" in tcp*" 0A"|udp*" 07") echo "listens ${table%6} ${local##*:}" ;; esac
   done
 done
+ls /sys/class/net 2>/dev/null | say interface
+ls /var/lib/flota/containers 2>/dev/null | grep -v '\.' | say container
 ip -oneline address 2>/dev/null | while read -r _ _ _ address _; do echo "range $address"; done
 { ip -oneline -4 route show table all type unicast; ip -oneline -6 route show table all type unicast; } 2>/dev/null \
   | head -n 20000 | cut -d' ' -f1 | say range

@@ -21,7 +21,7 @@ apt_get() {
 had_haproxy=$(command -v haproxy)
 # A source that fails may not be needed.
 apt_get update -q
-apt_get install -qy --no-install-recommends --allow-downgrades --reinstall \
+apt_get install -qy --no-install-recommends --no-remove --allow-downgrades --reinstall \
   -o Dpkg::Options::=--force-confdef -o Dpkg::Options::=--force-confold "$new" \
   || { rm -f "$new"; fail "apt failed: $(grep -E -m 2 '^E: |Depends: ' "$log" | tr -s ' \n' ' ')(all of it: $log)"; }
 # flota runs HAProxy itself; the unit that came with it has nothing to serve.

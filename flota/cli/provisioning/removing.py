@@ -6,16 +6,15 @@ The node is removed last, so the command can be run again after any failure. Vol
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import AsyncExitStack
 
 import click
 
 from flota.cli.draining import wait_until_empty
 from flota.cli.failures import CommandFailed
-from flota.cli.provisioning import remembering
+from flota.cli.provisioning import losses, remembering
 from flota.cli.provisioning.facts import Facts, gather_facts
-from flota.cli.provisioning.ssh import Machine, MachineFailed, connected, destination_of
+from flota.cli.provisioning.ssh import MachineFailed, connected, destination_of
 from flota.cli.upgrade_plan import absent, is_manager, name_of
 from flota.client import lookup
 from flota.client.addresses import SSH, machines_of
@@ -26,10 +25,10 @@ from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability
-from flota.v1.volume_copies_pb2 import ListHomesRequest
 
 # Seconds: for tasks to stop, for apt, and for an election after a leader has left.
 _LEAVE_TIMEOUT, _PURGE_TIMEOUT, _ELECTION_TIMEOUT, _RETRY_PAUSE = 3600.0, 900.0, 30.0, 0.5
+_UNCHANGED = "nothing was changed"
 
 
 async def uninstall(host: Session, wanted: str, destination: str, force: bool) -> None:
@@ -47,10 +46,18 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
         try:
             facts = await gather_facts(machines[0])
             _check_identity(node, facts)
+            if not force:
+                await _check_losses(session, node, facts)
             if facts.node_id:
-                await _drain(session, node, machines[0], force)
+                await _drain(session, node)
+            if not force:
+                undo = f"it is drained (undo: flota node update --availability active {name})"
+                _refuse(name, await losses.after_drain(session, node), undo if facts.node_id else _UNCHANGED)
+            if facts.node_id:
                 click.echo(f"{name}: leaving the swarm")
-                await machines[0].run("flota", "swarm", "leave", limit=_LEAVE_TIMEOUT)
+                # A manager must be demoted in any case, or it would count for the quorum.
+                forced = ["--force"] if force and not is_manager(node) else []
+                await machines[0].run("flota", "swarm", "leave", *forced, limit=_LEAVE_TIMEOUT)
             click.echo(f"{name}: removing flota")
             volumes = (await machines[0].script("uninstall.sh", limit=_PURGE_TIMEOUT)).split()
         except MachineFailed as error:
@@ -94,27 +101,28 @@ def _check_identity(node: Node, facts: Facts) -> None:
         raise MachineFailed("no Debian package installed flota there: flota swarm leave, flota setup --remove")
 
 
-async def _drain(session: Session, node: Node, machine: Machine, force: bool) -> None:
+async def _check_losses(session: Session, node: Node, facts: Facts) -> None:
+    found = await losses.before_drain(session, node)
+    if facts.node_id and absent(node):
+        found.append(f"it cannot be drained, as {absent(node)}")
+    if facts.containers:
+        found.append(f"it has containers without a service ({facts.containers}): remove them (docker ps --all)")
+    _refuse(name_of(node), found, _UNCHANGED)
+
+
+def _refuse(name: str, reasons: list[str], state: str) -> None:
+    if reasons:
+        raise CommandFailed(f"cannot uninstall {name}: {'; '.join(reasons)}; {state}, and --force goes on")
+
+
+async def _drain(session: Session, node: Node) -> None:
     def drain(spec: NodeSpec) -> None:
         spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
-    name = name_of(node)
-    if absent(node) and not force:
-        raise CommandFailed(f"{name} cannot be drained, {absent(node)}: --force stops its tasks and goes on")
-    click.echo(f"{name}: draining")
+    click.echo(f"{name_of(node)}: draining")
     await change(session, node.id, drain)
     if not absent(node):
         await wait_until_empty(session, node, None)
-    if force:
-        return
-    undo = f"{name} is drained and still a node (flota node update --availability active {name})"
-    homes = (await session.volume_copies.ListHomes(ListHomesRequest())).homes
-    if volumes := sorted(home.name for home in homes if home.node_id == node.id):
-        raise CommandFailed(
-            f"volume {', '.join(volumes)} has not moved: flota volume move or rm, or --force to leave it behind; {undo}"
-        )
-    if running := json.loads(await machine.run("flota", "info", "--format=json"))["ContainersRunning"]:
-        raise CommandFailed(f"containers without a service still run ({running}): stop them, or give --force; {undo}")
 
 
 async def _remove(session: Session, node: Node) -> None:

@@ -32,6 +32,7 @@ from flota.rpc.servers import local_server
 from flota.v1 import (
     audit_pb2_grpc,
     control_pb2_grpc,
+    disks_pb2_grpc,
     local_pb2,
     local_pb2_grpc,
     logs_pb2,
@@ -44,7 +45,7 @@ from flota.v1 import (
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.local_pb2 import Image, InfoResponse
 from flota.v1.types_pb2 import NodeRole, Peer, Platform, TaskState, Volume
-from flota.v1.upgrades_pb2 import NodeRelease, Package, Upgrade
+from flota.v1.upgrades_pb2 import NodeRelease, Package, PackagePart, Upgrade
 from tests.simulation.orchestration.world import Agent as SimulatedAgent
 from tests.simulation.orchestration.world import Faults, World
 from tests.unit.control.cluster import Cluster
@@ -289,6 +290,16 @@ class NodeVolumes(volumes_pb2_grpc.NodeVolumesServicer):
         return await self._agent.PruneVolumes(self._note(request), context)
 
 
+class NodeDisks(disks_pb2_grpc.NodeDisksServicer):
+    """The images of nodes, by the node's id."""
+
+    def __init__(self) -> None:
+        self.images: dict[str, list[Image]] = {}
+
+    async def ListImages(self, request: Any, context: Any) -> local_pb2.ListImagesResponse:
+        return local_pb2.ListImagesResponse(images=self.images.get(request.node_id))
+
+
 class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
     """Nodes run `running` (by hostname, else 1.0), are offered `offered`, and install at once."""
 
@@ -314,12 +325,14 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
     async def CopyPackage(self, request: Any, context: Any) -> Package:
         if self.refusal is not None:
             raise self.refusal
+        assert request.sha256 == self.kept[request.source_id][-1].sha256
         self.kept.setdefault(request.node_id, []).append(self.kept[request.source_id][-1])
         self.transfers.append("copy")
         return self.kept[request.node_id][-1]
 
-    def GetPackage(self, request: Any, context: Any) -> Any:
-        raise NotImplementedError
+    async def GetPackage(self, request: Any, context: Any) -> AsyncIterator[PackagePart]:
+        self.transfers.append("get")
+        yield PackagePart(package=self.kept[request.node_id][-1])
 
     async def CheckReleases(self, request: Any, context: Any) -> AsyncIterator[NodeRelease]:
         for node in self._cluster.store.nodes:
@@ -418,6 +431,7 @@ class Daemon:
         self.agent = Agent()  # type: ignore[abstract]  # the command line asks nothing else of it
         self.audit = Audit(self.cluster.store, self.cluster.clock)
         self.node_volumes = NodeVolumes(self.agent)
+        self.disks = NodeDisks()  # type: ignore[abstract]  # no test asks anything else of it
         self.upgrades = Upgrades(self.cluster)
         # The feature level that `begin` gives the swarm; 0 = that of this release.
         self.level = 0
@@ -477,6 +491,7 @@ class Daemon:
         local_pb2_grpc.add_LocalServicer_to_server(self.local, self._server)
         local_pb2_grpc.add_AgentServicer_to_server(self.agent, self._server)
         volumes_pb2_grpc.add_NodeVolumesServicer_to_server(self.node_volumes, self._server)
+        disks_pb2_grpc.add_NodeDisksServicer_to_server(self.disks, self._server)
         upgrades_pb2_grpc.add_NodeUpgradesServicer_to_server(self.upgrades, self._server)
         logs_pb2_grpc.add_LogsServicer_to_server(self.logs, self._server)
         await self._server.start()

@@ -12,6 +12,8 @@ import pytest
 
 from flota.cli.provisioning.facts import clock_offset
 from flota.client import contexts
+from flota.client.session import connect
+from flota.v1.local_pb2 import Image
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.debs import deb
@@ -121,6 +123,59 @@ def test_uninstall_touches_only_the_machine_that_is_the_node(
     assert "m1 is the only manager" in flota("node", "rm", "--uninstall", "--ssh", "root@a", "m1").err
     assert flota("node", "ls", "--format", "{{.Availability}}").lines == ["Active", "Active"]
     assert not (tmp_path / "changed").exists()
+
+
+def test_uninstall_changes_nothing_while_something_needs_the_node(
+    swarm: Daemon, machine, flota: Flota, tmp_path: Path
+) -> None:
+    w1 = swarm.run(swarm.cluster.add_node("w1"))
+    built, copied = (Image(id=f"sha256:{digit * 64}") for digit in "12")
+    pulled = Image(id=f"sha256:{'3' * 64}", references=["nginx:1"], digests=[f"nginx@sha256:{'4' * 64}"])
+    swarm.disks.images = {w1.id: [built, copied, pulled], swarm.cluster.own_id: [copied]}
+    for name, *words in (
+        ("db", "--constraint", "node.hostname==w1", "nginx:1"),
+        ("web", f"web:1@{copied.id}"),
+        ("stopped", "--replicas", "0", f"report:1@{built.id}"),
+    ):
+        assert flota("service", "create", "--detach", "--no-resolve-image", "--name", name, *words).status == 0
+    for name in ("db", "web"):
+        swarm.run(swarm.cluster.add_task(name, 1, "w1"))
+    done = flota(
+        "node", "rm", "--uninstall", "--ssh", machine("a", installed="1", container="c", **member(w1.id)), "w1"
+    )
+    assert done.status == 1
+    for words in ("may run service db:", "has image report:1:", "containers without a service (1)"):
+        assert words in done.err
+    assert flota("node", "ls", "--format", "{{.Availability}}").lines == ["Active", "Active"]
+    assert not (tmp_path / "changed").exists()
+
+
+def test_init_adds_no_machine_to_a_swarm_with_other_nodes(
+    swarm: Daemon, machine, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flota.cli.provisioning.adding.connect", lambda address: connect(swarm.host))
+    swarm.run(swarm.cluster.add_node("w1"))
+    state = json.dumps({"LocalNodeState": "active", "NodeID": swarm.cluster.own_id, "ControlAvailable": True})
+    machines = machine("a", swarm=state), machine("b", reaches="10.0.0.1 2377")
+    done = flota("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), *machines)
+    assert "root@a: it is a manager of a swarm already, with w1" in done.err
+    assert not (tmp_path / "changed").exists()
+
+
+def test_several_machines_do_not_advertise_one_name(machine, flota: Flota, tmp_path: Path) -> None:
+    add = ("node", "add", "--init", "--package", str(deb(tmp_path / "f.deb", "1")), "--advertise-addr")
+    machines = machine("a", interface="eth1"), machine("b", interface="eth1")
+    assert "root@b: it has no interface a.example.com" in flota(*add, "a.example.com", *machines).err
+    assert not (tmp_path / "changed").exists()
+    assert "root@b: checked b" in flota(*add, "eth1", *machines).out
+
+
+def test_no_worker_gives_a_package_to_a_new_machine(swarm: Daemon, machine, flota: Flota) -> None:
+    swarm.run(swarm.cluster.add_node("w1"))
+    swarm.upgrades.architectures = {"w1": "arm64"}
+    done = flota("node", "add", "--manager", machine("a", architecture="arm64", reaches="10.0.0.1 2377"))
+    assert "no package of flota 1.0 for arm64" in done.err
+    assert swarm.upgrades.transfers == []
 
 
 @pytest.mark.parametrize(
