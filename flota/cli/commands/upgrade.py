@@ -98,6 +98,7 @@ async def upgrade(
     from flota.cli.packages import distribute, read_files
     from flota.cli.upgrade_plan import Plan, hindrance, in_order, name_of
     from flota.cli.upgrade_run import RealSwarm, Stopped, carry_out
+    from flota.v1.upgrades_pb2 import NodeRelease
 
     if form and not check:
         raise BadFlag("--format is for --check only")
@@ -129,8 +130,10 @@ async def upgrade(
         try:
             await carry_out(Plan(target, former, patience), swarm)
         except Stopped as stop:
-            release = picture.releases[stop.node.id] if given and stop.node.id in former else None
-            click.echo(_way_back(name_of(stop.node), former.get(stop.node.id, ""), file, target, release), err=True)
+            release = picture.releases.get(stop.node.id, NodeRelease())
+            from_file = bool(given) or any(kept.version == target for kept in release.packages)
+            again = f"flota upgrade --to {target}" if given or version else "flota upgrade"
+            click.echo(_way_back(name_of(stop.node), release, from_file, again, file), err=True)
             raise
         except asyncio.CancelledError:
             click.echo("A node that has begun goes on by itself; the same command takes up the rest.", err=True)
@@ -207,12 +210,11 @@ def _new_backup(target: str) -> Path:
     return folder / f"{datetime.now().astimezone():%Y-%m-%d-%H%M%S}-before-{target}"
 
 
-def _way_back(node: str, former: str, backup: Path, target: str, from_file: NodeRelease | None) -> str:
-    """Instructions for the user after a stopped upgrade. `from_file`: the node's release, if it got a package file."""
-    package, again = f"flota={former}", "flota upgrade"
-    if from_file is not None:
-        package = f"/var/lib/flota/upgrade/packages/flota_{former}_{from_file.architecture}.deb"
-        again = f"flota upgrade --to {target}"
+def _way_back(node: str, release: NodeRelease, from_file: bool, again: str, backup: Path) -> str:
+    """Instructions after a stopped upgrade. A node that installs `from_file` keeps its former `release` as a file."""
+    former = release.running
+    kept = f"/var/lib/flota/upgrade/packages/flota_{former}_{release.architecture}.deb"
+    package = kept if from_file else f"flota={former}"
     return "\n".join(
         (
             "Nodes whose turn had not come are as they were, and containers run on.",

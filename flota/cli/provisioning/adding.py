@@ -84,7 +84,9 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         context = ""
         if session is None:
             first.is_manager = True
-            context = remembering.name_for(wanted.context_name, first.facts.hostname, first.machine.destination)
+            context = remembering.name_for(
+                wanted.context_name, first.facts.hostname, wanted.destinations, first.facts.is_manager
+            )
             if first.machine.needs_password:
                 _refuse([f"{first.machine.destination}: sudo asks for a password, but every later command logs in "
                          "there: use root, or NOPASSWD in sudoers"])  # fmt: skip

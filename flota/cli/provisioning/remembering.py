@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 
 from flota.cli.session import warn
 from flota.client import contexts
@@ -20,12 +21,19 @@ def address(destination: str) -> str:
     return f"{SSH}{destination}"
 
 
-def name_for(given: str, hostname: str, destination: str) -> str:
-    """The name of a new swarm's context; that of an earlier run may be taken again. Raises InvalidInput, Conflict."""
+def name_for(given: str, hostname: str, destinations: Sequence[str], is_begun: bool) -> str:
+    """The name of the context for --init; that of an earlier run may be taken again. Raises InvalidInput, Conflict.
+
+    `is_begun`: the first machine is a manager already. Otherwise further machines of the context may be another swarm.
+    """
     name = given or re.sub(r"[^a-zA-Z0-9_.+-]", "-", hostname)[:63]
     contexts.check_name(name)
-    if name == contexts.DEFAULT or (name in contexts.names() and destination not in _machines(contexts.load(name))):
-        raise Conflict(f"context {name} exists, for other machines: give --context-name NAME; no machine was changed")
+    known = set(_machines(contexts.load(name))) if name in contexts.names() else {destinations[0]}
+    if name == contexts.DEFAULT or destinations[0] not in known or not (is_begun or known <= set(destinations)):
+        raise Conflict(
+            f"context {name} exists, for other machines: give --context-name NAME, or remove it (flota context rm); "
+            "no machine was changed"
+        )
     return name
 
 

@@ -91,6 +91,9 @@ def test_a_failed_installation_begins_no_swarm(machine, flota: Flota, tmp_path: 
     assert contexts.names() == []
     contexts.save(contexts.Context("a", ("ssh://root@production",)))
     assert "context a exists, for other machines" in flota(*add).err
+    # The machine was installed anew; the rest of its former swarm may still run.
+    contexts.save(contexts.Context("a", ("ssh://root@a", "ssh://root@production")))
+    assert "context a exists, for other machines" in flota(*add).err
 
 
 def test_a_name_of_the_swarm_and_a_closed_port_are_obstacles(

@@ -8,6 +8,7 @@ import pytest
 from flota.cli import upgrade_plan, upgrade_run
 from flota.cli.commands import upgrade
 from flota.rpc.errors import FailedPrecondition
+from flota.v1.upgrades_pb2 import Package
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.debs import deb
@@ -104,6 +105,14 @@ def test_a_file_is_uploaded_once_and_is_on_all_nodes_before_the_first_installs(
     done = flota("upgrade", "--package", str(deb(tmp_path / "rebuilt.deb", "3.0", data=b"other")))
     assert (done.status, done.out) == (1, "")
     assert "runs flota 3.0 already, from another file" in done.err
+
+
+def test_the_way_back_from_a_kept_package_needs_no_repository(swarm: Daemon, flota: Flota) -> None:
+    swarm.upgrades.kept[swarm.cluster.own_id] = [Package(version="2.0")]
+    swarm.upgrades.refusal = FailedPrecondition("apt is broken")
+    said = flota("upgrade", "--to", "2.0").err
+    assert "flota upgrade --to 2.0\n" in said
+    assert "--allow-downgrades /var/lib/flota/upgrade/packages/flota_1.0_amd64.deb\n" in said
 
 
 def test_nodes_that_cannot_take_the_file_are_named(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
