@@ -16,10 +16,13 @@ from cryptography import x509
 
 from flota.client.errors import ClientError
 from flota.dashboard.access import Visitors
+from flota.dashboard.cluster import Watched
+from flota.dashboard.pages import CLUSTER
 from flota.dashboard.people import PersonSession
 from flota.dashboard.serving import VISITORS, make_app
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import MANAGER_NAME
+from flota.v1.front_door import IS_CURRENT, MOST_HEADER_BYTES
 from flota.v1.local_pb2 import InfoRequest
 
 if TYPE_CHECKING:
@@ -51,15 +54,9 @@ async def serve_people(
         raise ClientError("this machine is no manager, or does not know yet where it can be reached")
     connect = functools.partial(PersonSession, session.host, identity, address)
     try:
-        context, for_nodes = _tls(tls, identity), _tls(identity.directory, identity)
-
-        def choose(connection: Any, name: str | None, _: object) -> None:
-            # Front doors verify the manager by the cluster's root.
-            if name == MANAGER_NAME:
-                connection.context = for_nodes
-
-        context.sni_callback = choose
-        runner = await _runner(make_app(session, int(port), names_of(tls / "cert.pem"), connect, tls / "usage"))
+        app = make_app(session, int(port), names_of(tls / "cert.pem"), connect, tls / "usage")
+        context = server_context(tls, identity, app[CLUSTER])
+        runner = await _runner(app)
         try:
             await web.TCPSite(runner, host.strip("[]"), int(port), ssl_context=context).start()
             await ready()
@@ -67,6 +64,23 @@ async def serve_people(
             await runner.cleanup()
     except (OSError, ValueError, x509.ExtensionNotFound) as error:
         raise ClientError(f"cannot serve {listen} with cert.pem and key.pem of {tls}: {error}") from None
+
+
+def server_context(tls: Path, identity: Identity, cluster: Watched) -> ssl.SSLContext:
+    """Browsers get the certificate in `tls`. Front doors get the manager's, and learn how fit it is to serve."""
+    context, current, outdated = (_tls(one, identity) for one in (tls, identity.directory, identity.directory))
+    current.set_alpn_protocols([IS_CURRENT])
+
+    def choose(connection: Any, name: str | None, _: object) -> int | None:
+        if name == MANAGER_NAME:
+            if not cluster.known:
+                # It knows neither the route nor the nodes yet: the front door tries the next manager.
+                return ssl.ALERT_DESCRIPTION_HANDSHAKE_FAILURE
+            connection.context = outdated if cluster.trouble else current
+        return None
+
+    context.sni_callback = choose
+    return context
 
 
 def _tls(directory: Path, identity: Identity) -> ssl.SSLContext:
@@ -84,7 +98,10 @@ def _own_usage_file(session: Session) -> Path:
 
 
 async def _runner(app: web.Application) -> web.AppRunner:
-    runner = web.AppRunner(app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0)
+    # Browsers also send the cookies that other sites have set for the whole domain, all in one header.
+    runner = web.AppRunner(
+        app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0, max_field_size=MOST_HEADER_BYTES
+    )
     await runner.setup()
     return runner
 

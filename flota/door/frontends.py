@@ -14,7 +14,7 @@ from flota.door.files import Files, digest
 from flota.door.lookup import Lookup
 from flota.door.model import State, Target
 from flota.door.steps import clients
-from flota.v1.front_door import BY_SERVER_NAME, DASHBOARD, MOST_FORWARDED
+from flota.v1.front_door import BY_SERVER_NAME, MOST_FORWARDED
 from flota.v1.route_order import resolution_of, router_order
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
 
@@ -64,12 +64,6 @@ def frontends(state: State, targets: Mapping[str, Target], files: Files, version
     if state.trusted_proxies and any(one.HasField("forwarded") for one in _steps(web.values())):
         lines += _entries(clients(state.trusted_proxies, files))
     lines += _forwarded(state.trusted_proxies, files) + Lookup(web, files).lines()
-    for name, target in web.items():
-        if target.service_id == DASHBOARD:
-            # Whatever the priority of a router for all hosts is: it would get the users' cookies.
-            lines.append(
-                f"http-request set-var(txn.route) str({name}) if {{ var(txn.name) -m str {target.route.host} }}"
-            )
     return text + section("frontend door", [*lines, "use_backend %[var(txn.route)]", "default_backend nobody"])
 
 

@@ -15,6 +15,7 @@ from urllib.parse import unquote_to_bytes
 
 from flota.door.files import Files, decidable, digest, limited
 from flota.door.model import Target
+from flota.v1.front_door import DASHBOARD
 from flota.v1.route_order import (
     GUARDS,
     LIMITS,
@@ -58,6 +59,7 @@ class Lookup:
         rules = [
             f"deny deny_status 400 if {{ req.fhdr(host) -m reg {_BAD_HOST} }}",
             "set-var(txn.name) req.fhdr(host),host_only,lower,rtrim(.)",
+            *self._find_dashboard(),
         ]
         if self._routers or any(route.host.startswith("*") for route in self._own.values()):
             rules.append("set-var(txn.wild) var(txn.name),regsub(^[^.]*,*)")
@@ -69,6 +71,14 @@ class Lookup:
             rules.append("set-query %[var(txn.query)] if { var(txn.query) -m found }")
         acls = [f"acl {name} {test}" for tests, name in self._acls.items() for test in tests]
         return acls + [f"http-request {rule}" for rule in rules]
+
+    def _find_dashboard(self) -> Iterator[str]:
+        """`allow` skips all later rules: no router for many hosts may take or refuse the dashboard's requests."""
+        for name, target in self._targets.items():
+            if target.service_id == DASHBOARD:
+                is_its_host = f"{{ var(txn.name) -m str {target.route.host} }}"
+                yield _rule(f"set-var(txn.route) str({name})", is_its_host)
+                yield _rule("allow", is_its_host)
 
     def _acl(self, *tests: str) -> str:
         """The name of an ACL that holds if one of the tests does."""

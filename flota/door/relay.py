@@ -7,7 +7,8 @@ of the worker. The node's certificate makes the dashboard believe the client's a
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import structlog
 
 from flota.door.listening import MakeSocket
 from flota.rpc.channels import MANAGER_NAME
+from flota.v1.front_door import IS_CURRENT
 
 _log = structlog.get_logger("door")
 # An abstract name in HAProxy's namespace.
@@ -22,6 +24,8 @@ RELAY = "flota-dashboard"
 MOST_CONNECTIONS = 256
 # Seconds for connecting to one manager, TLS included.
 _PATIENCE = 3.0
+# Seconds between searches for a better manager, while the one that answers is cut off from the quorum.
+_SEARCH_PAUSE = 3.0
 # A manager that lost power is noticed after about ten seconds, also on an idle stream.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 4), (socket.TCP_KEEPINTVL, 2), (socket.TCP_USER_TIMEOUT, 10_000))
 _NOBODY = b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\nno manager serves the dashboard\n"
@@ -41,6 +45,7 @@ class Relay:
         self._context: tuple[int, ssl.SSLContext] | None = None
         # The host that answered last: a page's updates and messages come from one manager as long as it lives.
         self._good = ""
+        self._next_search = 0.0
 
     async def take(self, port: int, namespace: int) -> None:
         """`port` is the managers', 0 for none; `namespace` is HAProxy's."""
@@ -65,10 +70,13 @@ class Relay:
             connection.cancel()
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        connection = asyncio.create_task(self._relay((reader, writer)), name="dashboard relay")
-        self._connections.add(connection)
-        connection.add_done_callback(self._connections.discard)
-        connection.add_done_callback(lambda _: writer.close())
+        self._start(self._relay((reader, writer))).add_done_callback(lambda _: writer.close())
+
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="dashboard relay")
+        self._connections.add(task)
+        task.add_done_callback(self._connections.discard)
+        return task
 
     async def _relay(self, near: Streams) -> None:
         far = await self._connect()
@@ -84,21 +92,43 @@ class Relay:
             far[1].transport.abort()
 
     async def _connect(self) -> Streams | None:
-        hosts = dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in self._managers())
-        for host in sorted(hosts, key=lambda one: one != self._good):
-            try:
-                async with asyncio.timeout(_PATIENCE):
-                    far = await asyncio.open_connection(host, self._port, ssl=self._tls(), server_hostname=MANAGER_NAME)
-                raw = far[1].get_extra_info("socket")
-                raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                for option, value in _KEEPALIVE:
-                    raw.setsockopt(socket.IPPROTO_TCP, option, value)
-            except OSError as error:
-                _log.debug("a manager does not serve the dashboard", host=host, reason=str(error))
+        good = self._good
+        for host in sorted(self._hosts(), key=lambda one: one != good):
+            if (far := await self._open(host)) is None:
                 continue
-            self._good = host
+            if host != good:
+                self._good = host
+            if not _is_current(far) and time.monotonic() >= self._next_search:
+                self._next_search = time.monotonic() + _SEARCH_PAUSE
+                self._start(self._search(host))
             return far
         return None
+
+    async def _search(self, outdated: str) -> None:
+        """Prefer a manager that has the quorum. Beside the requests: if none has it, they must not wait for that."""
+        for host in self._hosts():
+            if host != outdated and (far := await self._open(host)) is not None:
+                is_current = _is_current(far)
+                far[1].transport.abort()
+                if is_current:
+                    self._good = host
+                    return
+
+    def _hosts(self) -> list[str]:
+        return list(dict.fromkeys(address.rpartition(":")[0].strip("[]") for address in self._managers()))
+
+    async def _open(self, host: str) -> Streams | None:
+        try:
+            async with asyncio.timeout(_PATIENCE):
+                far = await asyncio.open_connection(host, self._port, ssl=self._tls(), server_hostname=MANAGER_NAME)
+            raw = far[1].get_extra_info("socket")
+            raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _KEEPALIVE:
+                raw.setsockopt(socket.IPPROTO_TCP, option, value)
+        except OSError as error:
+            _log.debug("a manager does not serve the dashboard", host=host, reason=str(error))
+            return None
+        return far
 
     def _tls(self) -> ssl.SSLContext:
         """For the node's current certificate. Raises OSError."""
@@ -107,8 +137,13 @@ class Relay:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.load_verify_locations(self._identity / "root.pem")
             context.load_cert_chain(self._identity / "cert.pem", self._identity / "key.pem")
+            context.set_alpn_protocols([IS_CURRENT])
             self._context = stamp, context
         return self._context[1]
+
+
+def _is_current(far: Streams) -> bool:
+    return bool(far[1].get_extra_info("ssl_object").selected_alpn_protocol() == IS_CURRENT)
 
 
 def _listener() -> socket.socket:

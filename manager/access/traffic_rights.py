@@ -16,6 +16,7 @@ from flota.manager.access.permissions import (
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
+from flota.specs.dashboard import host_of
 from flota.specs.words import word
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig
@@ -38,8 +39,9 @@ _TASK_NAMES = re.compile(r"^tasks\.|\.\d+(\.\w+)?$")
 
 
 def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Port, str]:
-    """Ports without which nodes do not reach each other."""
+    """Ports without which nodes do not reach each other, or front doors the dashboard."""
     ports: dict[_Port, str] = {(_UDP, cluster.data_path_port): "the nodes' networks" for cluster in tx.clusters}
+    ports |= {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters if host_of(cluster)}
     numbers = (address.rpartition(":")[2] for address in manager_addresses)
     return ports | {(_TCP, int(number)): "the managers" for number in numbers if number.isdigit()}
 
@@ -75,8 +77,8 @@ def check_ports(tx: Transaction, caller: Caller, spec: ServiceSpec, before: Serv
     if not (ports := _new_ports(spec, before)):
         return
     reserved = NODE_PORTS | {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters}
-    if caller.stacks:
-        # A published port takes the requests of every route.
+    if caller.stacks or any(map(host_of, tx.clusters)):
+        # A published port takes the requests of every route. Those of the dashboard have the sessions of admins.
         reserved |= dict.fromkeys(_FRONT_DOOR_PORTS, "the front door (use a route)")
     for port in ports:
         key = port.protocol, port.published_port

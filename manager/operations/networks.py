@@ -20,6 +20,7 @@ from flota.manager.operations.rules import check_network
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
+from flota.specs.dashboard import host_of
 from flota.specs.subnets import subnets_of
 from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network
@@ -67,6 +68,8 @@ def remove_network(tx: Transaction, op: Operation, reference: str) -> None:
     check_stack(caller, stack_of(network.spec.annotations), f"the network {name}")
     _check_role(caller, network.spec)
     if network.spec.ingress:
+        if any(map(host_of, tx.clusters)):
+            raise FailedPrecondition(f"network {name} is in use by the dashboard's route: flota dashboard --route ''")
         users = [service for service in tx.services if publishes(service.spec)]
     else:
         users = tx.services.by("network", network.id)

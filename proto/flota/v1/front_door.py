@@ -78,3 +78,5 @@ def users_of(data: bytes) -> list[str]:
 
 # In the place of a service's id and name, for the route of the dashboard. No service can be called so.
 DASHBOARD = "(dashboard)"
+# The protocol (ALPN) that a manager's dashboard agrees on with a front door while it has the current state.
+IS_CURRENT = "flota-current"

@@ -63,6 +63,15 @@ async def test_only_an_admin_gives_a_hold_on_a_node(swarm, text, hold):
     await swarm.update("ann", "web", "replicated { replicas: 3 } stopped: true task { force_update: 1 }")
 
 
+async def test_no_operator_takes_the_ports_at_which_admins_log_in(swarm):
+    await swarm.create("ann", "web", "endpoint { ports { target_port: 80 published_port: 80 } }")
+    routed = copy(swarm.store.cluster)
+    routed.spec.dashboard.port, routed.spec.dashboard.route = 8443, "admin.example.com"
+    await swarm.cluster.put(routed)
+    with pytest.raises(PermissionDenied, match="port 443/tcp, which is for the front door"):
+        await swarm.create("ann", "proxy", "endpoint { ports { target_port: 443 published_port: 443 } }")
+
+
 async def test_a_collector_on_another_machine_is_no_hold(swarm):
     await swarm.create("ben", "web", log("syslog", "syslog-address", "tcp://logs.example.com"))
 
