@@ -49,11 +49,12 @@ async def overview(session: Session) -> dict[str, Any]:
     stacks = _stacks(services, {status.service_id: status for status in counted.statuses})
     leader = next((node.description.hostname for node in managers if node.manager_status.leader), "")
     findings = [*swarm.nodes_found(nodes), *swarm.floating_addresses(cluster.cluster, nodes)]
-    if any(map(swarm.asks_for_routes, services)):
+    routed = swarm.with_dashboard(services, cluster.cluster)
+    if any(map(swarm.asks_for_routes, routed)):
         from flota.specs.constraints import node_fits
 
         doors = [node for node in nodes if node_fits(cluster.cluster.spec.front_door_constraints, node)]
-        findings += [*swarm.front_door(doors, services), *await swarm.route_findings(session, nodes)]
+        findings += [*swarm.front_door(doors, routed), *await swarm.route_findings(session, nodes)]
     # How many managers a swarm has is its owner's choice, which `doctor` comments on; one that is missing is news.
     all_there = all(map(_is_reachable, managers))
     problems = [

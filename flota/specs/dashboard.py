@@ -41,7 +41,10 @@ def as_service(cluster: Cluster | None) -> Service:
     service.spec.annotations.name = DASHBOARD
     if cluster is not None and host_of(cluster):
         service.endpoint.SetInParent()
-        service.spec.routes.add(host=host_of(cluster), port=cluster.spec.dashboard.port)
+        host = host_of(cluster)
+        service.spec.routes.add(host=host, port=cluster.spec.dashboard.port)
+        if host in cluster.certificate_retries:
+            service.certificate_troubles[host] = cluster.certificate_retries[host].reason
     return service
 
 
@@ -83,6 +86,8 @@ def _check_sign_on(config: SignOnConfig) -> None:
         raise SpecError("client_secret", f"secret, claim and scopes may have {_LONGEST} characters each")
     if config.root and ("-----BEGIN CERTIFICATE-----" not in config.root or len(config.root) > _LARGEST_ROOT):
         raise SpecError("root", "the root of the OpenID provider is no certificate in PEM of at most 64 KiB")
+    if "PRIVATE KEY" in config.root:
+        raise SpecError("root", "the root of the OpenID provider has a private key, which all users could read")
     if not 0 < len(config.groups) <= _MOST_GROUPS:
         allowed = f"1 to {_MOST_GROUPS} are needed, such as --oidc-group ops=admin"
         raise SpecError.of("groups", "number of groups with a role", len(config.groups), allowed)

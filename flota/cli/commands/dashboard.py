@@ -86,6 +86,7 @@ async def _configure(session: Session, settings: dict[str, Any]) -> None:
                 "upgrade flota on all managers"
             )
         config = cluster.spec.dashboard
+        client = config.sign_on.issuer, config.sign_on.client_id
         if settings["route"] is not None:
             config.route = settings["route"].lower()
             config.port = (config.port or USUAL_PORT) if config.route else config.port
@@ -96,6 +97,9 @@ async def _configure(session: Session, settings: dict[str, Any]) -> None:
                 raise BadFlag("single sign-on needs the dashboard's route: add --route HOST")
             _set_sign_on(config.sign_on, settings)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
+        is_other_client = client != (config.sign_on.issuer, config.sign_on.client_id)
+        if is_other_client and config.sign_on.issuer and not config.sign_on.client_secret:
+            session.warn("no secret is stored for this issuer and client: if it needs one, give --oidc-secret-file")
         return cluster
 
     await _report(session, await retry_on_conflict(once))
@@ -136,7 +140,7 @@ def _set_sign_on(config: SignOnConfig, settings: dict[str, Any]) -> None:
 async def _report(session: Session, cluster: Cluster) -> None:
     from flota.client.site_certificates import certificate_for
     from flota.specs.dashboard import CALLBACK
-    from flota.v1.control_pb2 import ListNodesRequest, ListRoutesRequest
+    from flota.v1.control_pb2 import ListRoutesRequest
 
     spec = cluster.spec
     host, port = spec.dashboard.route, spec.dashboard.port
@@ -156,12 +160,31 @@ async def _report(session: Session, cluster: Cluster) -> None:
                 f"it does not answer until {host} has a certificate: flota swarm update --acme-email ADDRESS, "
                 "--internal-domain DOMAIN, or add your own"
             )
-    for node in (await session.control.ListNodes(ListNodesRequest())).nodes:
-        if node.description.door_trouble:
-            session.warn(
-                f"the front door does not answer on {node.description.hostname}: {node.description.door_trouble}"
-            )
+    for warning in await _obstacles(session, cluster):
+        session.warn(warning)
     if spec.dashboard.sign_on.issuer:
         click.echo(f"The provider must allow the redirect URI https://{host}{CALLBACK}")
     else:
         click.echo("To let somebody in: flota user invite NAME --role viewer")
+
+
+async def _obstacles(session: Session, cluster: Cluster) -> list[str]:
+    """Why requests for the route would not reach a front door."""
+    from flota.specs.constraints import node_fits
+    from flota.v1.control_pb2 import ListNodesRequest, ListServicesRequest
+    from flota.v1.front_door import PORTS
+    from flota.v1.types_pb2 import PortConfig
+
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    doors = [node.description for node in nodes if node_fits(cluster.spec.front_door_constraints, node)]
+    return [
+        *([] if doors else ["no node fulfils the constraints of swarm update --front-door-constraint"]),
+        *(f"the front door does not answer on {one.hostname}: {one.door_trouble}" for one in doors if one.door_trouble),
+        *(
+            f"port {port.published_port} is published by service {service.spec.annotations.name}, which answers "
+            "there, not the dashboard"
+            for service in (await session.control.ListServices(ListServicesRequest())).services
+            for port in service.endpoint.ports
+            if port.protocol == PortConfig.PROTOCOL_TCP and port.published_port in PORTS
+        ),
+    ]

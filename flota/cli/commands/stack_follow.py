@@ -49,7 +49,9 @@ async def follow(
     """
     from flota.cli.service.scalars import read_flag
     from flota.client.stacks.followed import until_looked
+    from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
+    from flota.v1.control_pb2 import GetClusterRequest
     from flota.v1.following_pb2 import FollowSpec, FollowStackRequest
 
     fields["paths"] = fields["paths"] or ["compose.yml"]
@@ -58,6 +60,8 @@ async def follow(
         spec.every.CopyFrom(duration_message(read_flag("every", parse_duration, every)))
     answer = await session.control.FollowStack(FollowStackRequest(name=name, spec=spec))
     click.echo(f"Stack {name} follows branch {spec.branch} of {spec.url}")
+    if spec.webhook_secret and (host := host_of((await session.control.GetCluster(GetClusterRequest())).cluster)):
+        click.echo(f"Its webhook is https://{host}/hooks/stacks/{name}")
     if not detach:
         await until_looked(session, answer.stack, click.echo)
 

@@ -125,14 +125,15 @@ async def cluster(session: Session) -> list[Finding]:
     tasks = list((await session.control.ListTasks(ListTasksRequest())).tasks)
     services = (await session.control.ListServices(ListServicesRequest())).services
     names = {each.id: each.description.hostname or each.id for each in nodes}
+    routed = with_dashboard(services, stored)
     return [
         *nodes_found(nodes),
         *await stuck_managers(session, nodes),
         *left_behind(await session.info(), nodes),
         *clones(nodes),
         *namesakes(nodes),
-        *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], services),
-        *(await route_findings(session, nodes) if any(map(asks_for_routes, services)) else ()),
+        *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], routed),
+        *(await route_findings(session, nodes) if any(map(asks_for_routes, routed)) else ()),
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *volumes_on_loss(stored, services),
@@ -234,6 +235,13 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
         yield warning("front door", f"no certificate for {host}: {why}", "it is retried, less and less often")
     if not silent:
         yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
+
+
+def with_dashboard(services: Iterable[Service], cluster: Cluster) -> list[Service]:
+    """The dashboard's route needs the front door and a certificate, as those of services do."""
+    from flota.specs.dashboard import as_service
+
+    return [*services, as_service(cluster)]
 
 
 def asks_for_routes(service: Service) -> bool:
