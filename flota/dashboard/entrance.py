@@ -26,8 +26,8 @@ from flota.v1.specs_pb2 import SignOnConfig
 
 routes = web.RouteTableDef()
 
-_SEED_COOKIE = "__Host-flota-sign-on"
 _SEED_SECONDS = 900
+_LONGEST_NEXT = 300
 # Lax, so that a link from a chat or the provider's redirect finds the session; changes need the CSRF token.
 COOKIE_FLAGS: dict[str, Any] = {"secure": True, "httponly": True, "samesite": "Lax", "path": "/"}
 # Threads of their own for the calls to the provider: anybody can begin a sign-in.
@@ -56,7 +56,7 @@ def closed(request: web.Request, why: str = "", status: int = 401, **more: objec
         "routed": people is not None and people.is_relayed(request),
         "route": host_of(cluster),
         "sign_on": bool(cluster.spec.dashboard.sign_on.issuer),
-        "next": request.path if request.method == "GET" and request.match_info.route.name is None else "/",
+        "next": request.raw_path if request.method == "GET" and request.match_info.route.name is None else "/",
         "why": why,
         "invited": None,
     }
@@ -100,8 +100,9 @@ async def begin_sign_on(request: web.Request) -> web.StreamResponse:
     except ClientError as error:
         return closed(request, capital(str(error)), 502)
     response = web.Response(status=303, headers={"Location": url})
-    wanted = quote(own_path(request.query.get("next", ""))[:1000], safe="")
-    response.set_cookie(_SEED_COOKIE, f"{seed}.{wanted}", max_age=_SEED_SECONDS, **COOKIE_FLAGS)
+    wanted = quote(own_path(request.query.get("next", "")[:_LONGEST_NEXT]), safe="")
+    cookie = _seed_cookie(sign_on.derived(seed, "state"))
+    response.set_cookie(cookie, f"{seed}.{wanted}", max_age=_SEED_SECONDS, **COOKIE_FLAGS)
     return response
 
 
@@ -110,21 +111,39 @@ async def finish_sign_on(request: web.Request) -> web.StreamResponse:
     """The provider sends the browser back with a code."""
     from flota.dashboard import sign_on
 
-    seed, _, wanted = request.cookies.get(_SEED_COOKIE, "").partition(".")
     state = request.query.get("state", "")
+    seed, _, wanted = request.cookies.get(_seed_cookie(state), "").partition(".")
     if not (seed + state).isascii() or not seed or not hmac.compare_digest(sign_on.derived(seed, "state"), state):
+        if await _people(request).of(request) is not None:
+            # The back button leads here after a sign-in.
+            return web.Response(status=303, headers={"Location": "/"})
         return closed(request, "This sign-in was begun in another browser, or too long ago.")
+    response = await _redeem(request, seed, own_path(unquote(wanted)))
+    response.del_cookie(_seed_cookie(state), **COOKIE_FLAGS)
+    return response
+
+
+def _seed_cookie(state: str) -> str:
+    """One for each sign-in: several tabs may be at the provider at a time."""
+    return f"{SESSION_COOKIE}-sign-on-{state[:8]}"
+
+
+async def _redeem(request: web.Request, seed: str, then: str) -> web.Response:
+    from flota.dashboard import sign_on
+
     if "code" not in request.query:
         said = request.query.get("error_description") or request.query.get("error", "no reason")
         return closed(request, f"The provider has refused: {said[:300]}")
+    config, callback = await _provider(request)
+    # RFC 9207: the code of one provider must not go to another.
+    if request.query.get("iss", config.issuer) != config.issuer:
+        return closed(request, "The answer is not from this swarm's provider.")
     try:
-        call = request.app[_THREADS].submit(sign_on.finish, *await _provider(request), seed, request.query["code"])
+        call = request.app[_THREADS].submit(sign_on.finish, config, callback, seed, request.query["code"])
         claims = await asyncio.wrap_future(call)
     except ClientError as error:
         return closed(request, capital(str(error)), 502)
-    response = await _open(request, OpenSessionRequest(claims=claims), own_path(unquote(wanted)))
-    response.del_cookie(_SEED_COOKIE, **COOKIE_FLAGS)
-    return response
+    return await _open(request, OpenSessionRequest(claims=claims), then)
 
 
 async def _provider(request: web.Request) -> tuple[SignOnConfig, str]:

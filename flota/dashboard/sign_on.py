@@ -11,7 +11,7 @@ import hmac
 import re
 import ssl
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 import requests
@@ -21,9 +21,11 @@ from authlib.oidc.core import CodeIDToken
 from joserfc import jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import KeySet
+from joserfc.jws import JWSRegistry
 from requests.adapters import HTTPAdapter
 
 from flota.client.errors import ClientError
+from flota.specs.dashboard import USER_NAME
 from flota.v1.sessions_pb2 import OpenSessionRequest
 from flota.v1.specs_pb2 import SignOnConfig
 
@@ -32,6 +34,7 @@ _TIMEOUT = 10.0
 _LEEWAY = 120
 # Only those that the provider's public keys verify.
 _ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)] + ["EdDSA", "Ed25519"]
+_LONGEST_HEADER = 16 << 10
 _ENDPOINTS = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 
 
@@ -60,24 +63,28 @@ def finish(config: SignOnConfig, callback: str, seed: str, code: str) -> OpenSes
         token = client.fetch_token(provider["token_endpoint"], code=code, code_verifier=derived(seed, "verifier"))
         keys = KeySet.import_key_set(_json(client, provider["jwks_uri"]))
         claims = verified(config, token, keys, derived(seed, "nonce"))
-        more = str(provider.get("userinfo_endpoint", ""))
-        is_whole = _find(claims, config.claim or "groups") is not None and "preferred_username" in claims
-        if not is_whole and more.startswith("https://"):
-            info = _json(client, more, with_token=True)
-            # OpenID Connect Core, 5.3.2.
-            claims = info | claims if info.get("sub") == claims["sub"] else claims
-        groups = _find(claims, config.claim or "groups")
+        groups, info = _find(claims, config.claim or "groups"), {}
+        if (url := provider.get("userinfo_endpoint")) and (groups is None or "preferred_username" not in claims):
+            # Some providers refuse their own token there. A name is not worth failing for.
+            with suppress(requests.RequestException, ValueError) if groups is not None else nullcontext():
+                info = _user_info(client, url, claims["sub"])
+        groups = _find(info, config.claim or "groups") if groups is None else groups
         return OpenSessionRequest.Claims(
             issuer=config.issuer,
             subject=str(claims["sub"]),
-            name=user_name(str(claims.get("preferred_username") or claims.get("email") or claims["sub"])),
+            name=user_name(info | claims),
             groups=[one for one in (groups if isinstance(groups, list) else [groups]) if isinstance(one, str)],
         )
 
 
 def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce: str) -> dict[str, Any]:
-    """The claims of the ID token: signed by the provider, for this client and this sign-in. Raises JoseError."""
-    decoded = jwt.decode(token.get("id_token", ""), keys, algorithms=_ALGORITHMS)
+    """The claims of the ID token: signed by the provider, for this client and sign-in. Raises JoseError, ValueError."""
+    if not isinstance(token.get("id_token"), str):
+        raise ValueError("its answer has no ID token")
+    # Parameters of the header that are not understood are ignored (RFC 7515, 4), and it may have a certificate chain.
+    registry = JWSRegistry(algorithms=_ALGORITHMS, strict_check_header=False)
+    registry.max_header_length = _LONGEST_HEADER
+    decoded = jwt.decode(token["id_token"], keys, registry=registry)
     claims = CodeIDToken(
         decoded.claims,
         decoded.header,
@@ -88,9 +95,19 @@ def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce
     return dict(claims)
 
 
-def user_name(given: str) -> str:
-    """With the signs that a user's name may have."""
-    return re.sub(r"[^a-zA-Z0-9_.@-]", "_", given).lstrip("_.@-")[:63]
+def _user_info(client: OAuth2Session, url: str, subject: str) -> dict[str, Any]:
+    info: dict[str, Any] = _json(client, url, with_token=True)
+    # OpenID Connect Core, 5.3.2.
+    if info.get("sub") != subject:
+        raise ValueError("its user info is about another user")
+    return info
+
+
+def user_name(claims: Mapping[str, Any]) -> str:
+    """The first of the user's names that flota allows, or else the first that leaves something when made to fit."""
+    names = [str(claims[key]) for key in ("preferred_username", "email") if claims.get(key)]
+    names += [re.sub(r"[^a-zA-Z0-9_.@-]", "_", one).lstrip("_.@-")[:63] for one in (*names, str(claims["sub"]))]
+    return next(filter(USER_NAME.fullmatch, names), "")
 
 
 def _find(claims: Mapping[str, Any], name: str) -> Any:
@@ -101,11 +118,13 @@ def _find(claims: Mapping[str, Any], name: str) -> Any:
     return _find(claims[first], rest) if isinstance(claims.get(first), dict) else None
 
 
-class _OwnRoot(HTTPAdapter):
-    """Also trusts a root that is in no file."""
+class _Roots(HTTPAdapter):
+    """Also trusts the roots of this machine, and `root` if there is one."""
 
     def __init__(self, root: str) -> None:
-        self._context = ssl.create_default_context(cadata=root)
+        self._context = ssl.create_default_context()
+        if root:
+            self._context.load_verify_locations(cadata=root)
         super().__init__()
 
     def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
@@ -124,18 +143,19 @@ def _client(config: SignOnConfig, callback: str) -> Iterator[tuple[OAuth2Session
             code_challenge_method="S256",
             default_timeout=_TIMEOUT,
         ) as client:
-            if config.root:
-                client.mount("https://", _OwnRoot(config.root))
+            client.mount("https://", _Roots(config.root))
+            # Not even a redirect leads to plain HTTP: keys come, and the secret goes, that way.
+            client.adapters.pop("http://").close()
             provider = _json(client, f"{config.issuer.rstrip('/')}/.well-known/openid-configuration")
             if provider.get("issuer") != config.issuer:
-                raise ValueError(f"it calls itself {provider.get('issuer')!r}")
+                raise ValueError(f"it calls itself {provider.get('issuer')!r}, which --oidc-issuer must match exactly")
             if missing := [name for name in _ENDPOINTS if not str(provider.get(name)).startswith("https://")]:
                 raise ValueError(f"its {missing[0]} is no https:// URL")
             methods = provider.get("token_endpoint_auth_methods_supported") or ["client_secret_basic"]
             if config.client_secret and "client_secret_basic" not in methods:
                 client.token_endpoint_auth_method = "client_secret_post"
             yield client, provider
-    except (requests.RequestException, AuthlibBaseError, JoseError, OSError, ValueError, KeyError) as error:
+    except (requests.RequestException, AuthlibBaseError, JoseError, OSError, ValueError, KeyError, TypeError) as error:
         raise ClientError(f"single sign-on with {config.issuer} has failed: {error}") from None
 
 
