@@ -41,8 +41,9 @@ class Visitor:
     rights: Rights = field(default_factory=Rights)
     # On a manager: the user's name, and a client with the user's rights.
     name: str = ""
-    # Of a session that the cluster stores, and the requests that end with it.
+    # Of a session that the cluster stores.
     token: str = ""
+    # Open pages, logs and shells: they end with the session.
     requests: set[asyncio.Task[Any]] = field(default_factory=set)
     session: Session | None = None
 
@@ -55,6 +56,11 @@ class Visitor:
         while len(self.pages) >= _MOST_PAGES:
             del self.pages[next(iter(self.pages))]
         return secrets.token_urlsafe(9)
+
+    def end_requests(self) -> None:
+        """Close its open pages, logs and shells."""
+        for request in self.requests:
+            request.cancel()
 
     def told(self) -> list[tuple[str, str]]:
         """Take the pending messages."""
@@ -87,7 +93,7 @@ class Visitors:
         cookie = secrets.token_urlsafe(32)
         self._sessions[cookie] = Visitor(seen=now)
         while len(self._sessions) > _MOST_SESSIONS:
-            del self._sessions[min(self._sessions, key=lambda each: self._sessions[each].seen)]
+            self.leave(min(self._sessions, key=lambda each: self._sessions[each].seen))
         return cookie
 
     def of(self, cookie: str) -> Visitor | None:
@@ -95,7 +101,7 @@ class Visitors:
         visitor = self._sessions.get(cookie)
         now = self._clock()
         if visitor is not None and now - visitor.seen > IDLE_SECONDS:
-            del self._sessions[cookie]
+            self.leave(cookie)
             return None
         if visitor is not None:
             visitor.seen = now
@@ -103,7 +109,8 @@ class Visitors:
 
     def leave(self, cookie: str) -> None:
         """End the session."""
-        self._sessions.pop(cookie, None)
+        if (visitor := self._sessions.pop(cookie, None)) is not None:
+            visitor.end_requests()
 
 
 def is_right(visitor: Visitor, word: str) -> bool:

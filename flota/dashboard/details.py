@@ -83,23 +83,21 @@ class Crash(NamedTuple):
     # Empty when no program ran.
     status: str
     error: str
-    # Failed tasks that are kept, this one too.
+    # Such tasks that are kept, this one too.
     count_of_failed: int
 
 
-def last_crash(tasks: Iterable[Task], since: float) -> Crash | None:
-    """Of those that failed after `since`."""
-    failed = [
-        task
-        for task in tasks
-        if task.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED)
-        and seconds_of(task.status.timestamp) > since
-    ]
+def last_crash(tasks: Iterable[Task], since: float, should_run: bool = False) -> Crash | None:
+    """Of those that failed after `since`. If their program `should_run` on, an exit with status 0 counts too."""
+    states = {TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED}
+    states |= {TaskState.TASK_STATE_COMPLETE} if should_run else set()
+    failed = [task for task in tasks if task.status.state in states and seconds_of(task.status.timestamp) > since]
     if not failed:
         return None
     task = max(failed, key=lambda one: seconds_of(one.status.timestamp))
     name = display_name(task) if task.slot else task.service_annotations.name
     at, status = seconds_of(task.status.timestamp), _exit_status(task.status.container.exit_code)
+    status = "exit status 0" if task.status.state == TaskState.TASK_STATE_COMPLETE else status
     return Crash(task.id, name, task.node_id, at, status, task.status.error or task.status.message, len(failed))
 
 

@@ -14,7 +14,7 @@ from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, show, visitor_of
+from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, segment, show, visitor_of
 from flota.dashboard.pictures import NodePicture, ServicePicture, summarize
 from flota.dashboard.storage import Storage
 from flota.specs.backup_status import state as backup_state
@@ -140,7 +140,7 @@ def tell(event: SwarmEvent) -> EventLine | None:
         return EventLine("ok" if event.action == "complete" else "bad", name, text, "/resources/backups", at)
     if event.kind not in ("service", "node"):
         return None
-    link = f"/{event.kind}s/{name}"
+    link = f"/{event.kind}s/{segment(name)}"
     state = attributes.get("updatestate.new", "")
     changes = [_UPDATES.get(state, f"update {state}")] if state else []
     changes += [
@@ -192,7 +192,7 @@ def find(words: list[str], tables: Tables, services: list[ServicePicture], nodes
         *(Found("Service", each.name, each.words, f"/services/{each.name}") for each in services),
         *(Found("Logs", f"{each.name} logs", "", f"/services/{each.name}/logs") for each in services if words),
         *(Found("Route", route, each.name, f"/services/{each.name}") for each in services for route in each.routes),
-        *(Found("Stack", name, "", f"/stacks/{name}") for name in stacks),
+        *(Found("Stack", name, "", f"/stacks/{segment(name)}") for name in stacks),
         *(Found("Node", each.name, each.words, f"/nodes/{each.id}") for each in nodes),
     ]
     if words:

@@ -15,12 +15,14 @@ import json
 import math
 import re
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import jinja2
 from aiohttp import web
@@ -113,9 +115,15 @@ def environment() -> jinja2.Environment:
         "clock": lambda seconds: time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds)),
         "bytes": size,
         "capital": capital,
+        "segment": segment,
     }
     made.filters |= filters
     return made
+
+
+def segment(name: str) -> str:
+    """A name as one part of a URL's path. Stacks are named by a label, and nodes by themselves: with any signs."""
+    return quote(name, safe="@")
 
 
 TEMPLATES = web.AppKey("templates", jinja2.Environment)
@@ -147,12 +155,18 @@ def visitor_of(request: web.Request) -> Visitor:
     return request[VISITOR]
 
 
+def require(request: web.Request, is_allowed: bool, what: str) -> None:
+    """For pages and jobs that no manager is asked about before they begin. Raises HTTPForbidden."""
+    if not is_allowed:
+        raise web.HTTPForbidden(text=f"You are {visitor_of(request).rights}, and may not {what}.")
+
+
 def _frame(request: web.Request) -> dict[str, Any]:
     """The data that all pages show."""
     cluster = request.app[CLUSTER]
     theme = request.cookies.get("theme", "")
     return {
-        "path": request.path,
+        "path": request.rel_url.raw_path,
         "csrf": visitor_of(request).csrf,
         "person": visitor_of(request).name,
         "may": visitor_of(request).rights,
@@ -238,25 +252,29 @@ def _without_marks(text: str) -> str:
     return _MARK.sub("", text)
 
 
-# Limit of open streams of all sessions: each costs some work for every change.
-_MOST_STREAMS = 64
-_open = 0
+# Limits of open streams, of all sessions and of one user's: each costs some work for every change.
+_MOST_STREAMS, _MOST_OF_USER = 64, 16
+_open: Counter[str] = Counter()
 
 
 @contextmanager
 def open_stream(request: web.Request) -> Iterator[web.StreamResponse]:
     """Open an event stream. Raises HTTPTooManyRequests."""
-    global _open
-    if _open >= _MOST_STREAMS:
+    user = visitor_of(request).name
+    if _open.total() >= _MOST_STREAMS:
         raise web.HTTPTooManyRequests(text=f"{_MOST_STREAMS} pages are open already: close some")
-    _open += 1
+    if user and _open[user] >= _MOST_OF_USER:
+        raise web.HTTPTooManyRequests(text=f"{user} has {_MOST_OF_USER} pages open already: close some")
+    _open[user] += 1
     try:
         yield web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
     except ConnectionError:
         # The page was closed.
         pass
     finally:
-        _open -= 1
+        _open[user] -= 1
+        if not _open[user]:
+            del _open[user]
 
 
 async def tell(response: web.StreamResponse, event: str, data: object) -> None:

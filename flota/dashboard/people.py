@@ -141,8 +141,7 @@ class People:
             for visitor in [one for one in self._known.values() if one.token and one.requests]:
                 with suppress(grpc.aio.AioRpcError):
                     if await self.look_up(visitor.token) is None:
-                        for request in visitor.requests:
-                            request.cancel()
+                        visitor.end_requests()
 
     async def _visitor(self, name: str, serial: str, token: str = "") -> Visitor:
         key = name, token or serial
@@ -154,7 +153,8 @@ class People:
                 visitor.csrf = hmac.new(token.encode(), b"csrf", "sha256").hexdigest()
         self._known[key] = visitor
         if len(self._known) > _MOST:
-            await self._forget(next(iter(self._known)))
+            # The least recently seen, but not one with an open shell: a user can log in any number of times.
+            await self._forget(min(list(self._known)[:-1], key=lambda one: bool(self._known[one].requests)))
         return visitor
 
     @asynccontextmanager
@@ -168,9 +168,10 @@ class People:
             await session.close()
 
     async def _forget(self, shown: tuple[str, str]) -> None:
-        session = self._known.pop(shown).session
-        if session is not None:
-            await session.close()
+        visitor = self._known.pop(shown)
+        visitor.end_requests()
+        if visitor.session is not None:
+            await visitor.session.close()
 
     async def close(self) -> None:
         """Close all sessions."""

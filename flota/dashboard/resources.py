@@ -9,9 +9,11 @@ from typing import Any, NamedTuple
 from aiohttp import web
 
 from flota.client.human import natural, seconds_of
-from flota.dashboard.cluster import Tables, Watched
-from flota.dashboard.pages import CLUSTER, show
+from flota.dashboard.cluster import Watched
+from flota.dashboard.pages import CLUSTER, show, visitor_of
 from flota.specs.ownership import BACKUP_SECRET, SHARED
+from flota.specs.syntax.traefik import sections, traefik_labels
+from flota.stacks import versions
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.front_door import PAGE, PURPOSE, USERS
 from flota.v1.objects_pb2 import Service
@@ -32,9 +34,11 @@ class Resource(NamedTuple):
     since: float
     users: list[str]
     id: str
-    can_rotate: bool
+    # Of secrets and configs: why a new version would not take its place, if so.
+    fixed_by: str = ""
+    can_remove: bool = False
     # Whether only admins may change it.
-    is_reserved: bool
+    is_reserved: bool = False
 
 
 @routes.get("/resources")
@@ -50,7 +54,8 @@ async def resources(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         cluster = request.app[CLUSTER]
-        return {"kind": kind, "kinds": tabs(cluster), "things": things(kind, cluster.tables)}
+        found = visitor_of(request).rights.own_first(things(kind, cluster), lambda each: each.stack)
+        return {"kind": kind, "kinds": tabs(cluster), "things": found}
 
     return await show(request, "resources.html", make)
 
@@ -60,7 +65,7 @@ def tabs(cluster: Watched) -> list[tuple[str, int]]:
     names = (volume.name for node in cluster.tables.nodes.values() for volume in node.description.volumes)
     lost = sum(home.node_id not in cluster.tables.nodes for home in cluster.storage.homes)
     return [
-        *((kind, len(things(kind, cluster.tables))) for kind in KINDS),
+        *((kind, len(things(kind, cluster))) for kind in KINDS),
         ("volumes", sum(not name.endswith(".copy") for name in names) + lost),
         ("backups", len(cluster.storage.backups)),
     ]
@@ -82,8 +87,9 @@ def used_by(services: Iterable[Service], kind: str) -> defaultdict[str, list[str
     return users
 
 
-def things(kind: str, tables: Tables) -> list[Resource]:
+def things(kind: str, cluster: Watched) -> list[Resource]:
     """All of one kind, by name."""
+    tables = cluster.tables
     users = used_by(tables.services.values(), kind)
     found: list[Resource] = []
     if kind == "networks":
@@ -96,9 +102,9 @@ def things(kind: str, tables: Tables) -> list[Resource]:
             notes += ["encrypted"] * ("encrypted" in network.spec.driver.options)
             found.append(_thing(network, " · ".join(filter(None, notes)), users))
     elif kind == "secrets":
-        found = [_thing(each, "", users) for each in tables.secrets.values()]
+        found = _files(list(tables.secrets.values()), users, _named_in_settings(cluster))
     else:
-        found = [_thing(each, "", users) for each in tables.configs.values() if not is_record(each)]
+        found = _files([each for each in tables.configs.values() if not is_record(each)], users, {})
     return sorted(found, key=lambda each: natural(each.name))
 
 
@@ -110,13 +116,44 @@ def _thing(thing: Any, note: str, users: Mapping[str, list[str]]) -> Resource:
     annotations = thing.spec.annotations
     stack = annotations.labels.get(NAMESPACE, "")
     names = sorted({*users.get(thing.id, []), *users.get(annotations.name, [])})
-    since, plain = seconds_of(thing.meta.created_at), can_rotate(thing)
-    return Resource(
-        annotations.name, stack, note, since, names, thing.id, plain, not plain or SHARED in annotations.labels
-    )
+    return Resource(annotations.name, stack, note, seconds_of(thing.meta.created_at), names, thing.id)
 
 
-def can_rotate(thing: Any) -> bool:
-    """Whether only services refer to a secret or config. The managers find theirs by name or label."""
-    labels = thing.spec.annotations.labels
-    return labels.get(PURPOSE, USERS) in (USERS, PAGE) and BACKUP_SECRET not in labels
+def _files(files: list[Any], users: Mapping[str, list[str]], named: Mapping[str, str]) -> list[Resource]:
+    """Secrets or configs. `named` says what refers to one by its name, and would not follow a rotation."""
+    rows = {one.id: _thing(one, "", users) for one in files}
+    # The version of each name that is to be rotated: the newest in use, or else the newest.
+    ranked = sorted(files, key=lambda one: (bool(rows[one.id].users), versions.number_of(one)))
+    current = {(rows[one.id].stack, versions.name_of(one)): rows[one.id] for one in ranked}
+    found = []
+    for one in files:
+        row, labels = rows[one.id], one.spec.annotations.labels
+        is_managers = labels.get(PURPOSE, USERS) not in (USERS, PAGE) or BACKUP_SECRET in labels
+        other_use = "used by the managers or the front door" if is_managers else named.get(row.name, "")
+        successor = current[row.stack, versions.name_of(one)]
+        replaced = f"replaced by {successor.name}" if successor is not row and not row.users else ""
+        found.append(
+            row._replace(
+                note=other_use or replaced,
+                fixed_by=other_use or replaced,
+                can_remove=not (other_use or row.users),
+                is_reserved=is_managers or SHARED in labels,
+            )
+        )
+    return found
+
+
+def _named_in_settings(cluster: Watched) -> dict[str, str]:
+    """Names of secrets that followed stacks and Traefik's labels refer to, and by which."""
+    named = {}
+    for stack, followed in cluster.storage.followed.items():
+        spec = followed.spec
+        for name in filter(None, (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret)):
+            named[name] = f"used to follow the repository of {stack}"
+    for service in cluster.tables.services.values():
+        annotations = service.spec.annotations
+        for options in sections(traefik_labels(service.spec), "http", "middlewares").values():
+            if name := options.get("basicauth.usersfile", "").rpartition("/")[2]:
+                for one in (name, f"{annotations.labels.get(NAMESPACE, '')}_{name}"):
+                    named[one] = f"named in a label of {annotations.name}"
+    return named

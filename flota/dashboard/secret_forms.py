@@ -11,7 +11,7 @@ from flota.client import services
 from flota.client.errors import ClientError
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.pages import CLUSTER, session_of
-from flota.dashboard.resources import can_rotate, used_by
+from flota.dashboard.resources import things
 from flota.specs.ownership import FINGERPRINT, STACK
 from flota.stacks import versions
 from flota.v1.control_pb2 import (
@@ -76,8 +76,10 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     """Store the next version, as a deploy does, and update the services to it. The old one stays for rollbacks."""
     kind, old, session = request.match_info["kind"], _find(request), session_of(request)
     tables, former = request.app[CLUSTER].tables, old.spec.annotations.name
-    if not can_rotate(old):
-        raise ClientError(f"{former} is used by the managers or the front door, and cannot be rotated here")
+    row = next((one for one in things(kind, request.app[CLUSTER]) if one.id == old.id), None)
+    if row is None or row.fixed_by:
+        why = row.fixed_by if row is not None else "a record of the managers"
+        raise ClientError(f"{former} cannot be rotated here: it is {why}")
     spec = type(old.spec)()
     spec.CopyFrom(old.spec)
     by_name = {one.spec.annotations.name: one for one in getattr(tables, kind).values()}
@@ -85,8 +87,7 @@ async def rotate(request: web.Request) -> web.StreamResponse:
     spec.annotations.labels.pop(FINGERPRINT, None)
     spec.annotations.labels[versions.OBJECT] = versions.name_of(old)
     spec.data = await _content(request)
-    names = used_by(tables.services.values(), kind)
-    users = [one for one in tables.services.values() if one.spec.annotations.name in names[old.id] + names[former]]
+    users = [one for one in tables.services.values() if one.spec.annotations.name in row.users]
     await session.control.CheckChanges(_trial(spec, former, users))
     new_id = await _create(request, spec)
     for service in users:
@@ -96,8 +97,8 @@ async def rotate(request: web.Request) -> web.StreamResponse:
             left = ", ".join(one.spec.annotations.name for one in users[users.index(service) :])
             raise ClientError(f"{name} is created, but {former} is still used by {left}: {error}") from None
     updated = ", ".join(sorted(one.spec.annotations.name for one in users))
-    said = f"{name} is created, and the update of {updated} has begun" if users else f"{name} is created"
-    return await done(request, said, f"/resources/{kind}")
+    said = f"{name} is created, and the update of {updated} has begun"
+    return await done(request, said if users else f"{name} is created; no service uses it", f"/resources/{kind}")
 
 
 def _trial(spec: SecretSpec | ConfigSpec, former: str, users: list[Service]) -> CheckChangesRequest:

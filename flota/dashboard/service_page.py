@@ -22,6 +22,7 @@ from flota.dashboard.pictures import FRESH_SECONDS
 from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, silent_waits
 from flota.dashboard.volumes import volume_rows
 from flota.specs.schedules import schedule_facts
+from flota.specs.service_tasks import may_end
 
 routes = web.RouteTableDef()
 
@@ -45,7 +46,8 @@ async def service(request: web.Request) -> web.StreamResponse:
         tables = cluster.tables
         stored, tasks = tables.services[found.id], list(tables.of_service.get(found.id, {}).values())
         spec, names = stored.spec, {node.id: node.name for node in app[PICTURES].nodes(tables)}
-        crash = details.last_crash(tasks, 0.0 if found.tone == "bad" else now - FRESH_SECONDS)
+        since = 0.0 if found.tone == "bad" and found.has_crashed else now - FRESH_SECONDS
+        crash = details.last_crash(tasks, since, should_run=not may_end(stored))
         if crash is not None and crash.task_id not in lines:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_PATIENCE):

@@ -102,11 +102,10 @@ async def may_edit(request: web.Request, service: Service, stack: str) -> bool:
     trial = UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=service.spec)
     trial.spec.task.container.labels["dry-run"] = service.id
     try:
-        check = CheckChangesRequest(changes=[CheckChangesRequest.Change(update_service=trial)])
-        await session_of(request).control.CheckChanges(check, timeout=_CHECK_SECONDS)
+        check = CheckChangesRequest(changes=[CheckChangesRequest.Change(update_service=trial)], only_asks=True)
+        return not (await session_of(request).control.CheckChanges(check, timeout=_CHECK_SECONDS)).denied
     except grpc.aio.AioRpcError as error:
         return error.code() != grpc.StatusCode.PERMISSION_DENIED
-    return True
 
 
 class Run(NamedTuple):

@@ -14,7 +14,7 @@ from aiohttp import WSMsgType, web
 from flota.client.human import seconds_of, short_image
 from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
+from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, require, session_of, show, visitor_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal, short_name
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
@@ -67,6 +67,7 @@ async def task(request: web.Request) -> web.StreamResponse:
 @routes.get("/tasks/{id}/shell")
 async def shell(request: web.Request) -> web.StreamResponse:
     """The page with the terminal."""
+    require(request, visitor_of(request).rights.admin, "open a shell")
 
     async def make() -> Mapping[str, Any]:
         found = find(request)

@@ -20,7 +20,7 @@ from flota.client.stacks.followed import followed, shown
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
-from flota.dashboard.pages import CLUSTER, PICTURES, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, PICTURES, require, segment, session_of, show, visitor_of
 from flota.dashboard.pictures import ServicePicture
 from flota.specs.dashboard import host_of
 from flota.specs.errors import BadValue
@@ -129,6 +129,10 @@ class Draft:
         return ", ".join(f"{counts[action]} {word}" for action, word in words if counts[action])
 
 
+def _require_stack(request: web.Request, name: str) -> None:
+    require(request, visitor_of(request).rights.change(name), f"change the stack {name}")
+
+
 async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         return {"draft": draft}
@@ -139,6 +143,8 @@ async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
 @routes.get("/new-stack")
 async def new(request: web.Request) -> web.StreamResponse:
     """Create a stack."""
+    rights = visitor_of(request).rights
+    require(request, rights.operate, "deploy a stack")
     return await _page(request, Draft(request.query.get("name", ""), EXAMPLE, new=True))
 
 
@@ -146,6 +152,7 @@ async def new(request: web.Request) -> web.StreamResponse:
 async def edit(request: web.Request) -> web.StreamResponse:
     """Edit the Compose file of an existing stack."""
     name, session = request.match_info["name"], session_of(request)
+    _require_stack(request, name)
     there = await inventory(session, name)
     if not there.services:
         raise web.HTTPNotFound(text=f"No stack is called {name}.")
@@ -166,6 +173,9 @@ async def _draft(request: web.Request) -> tuple[Draft, Stack | None]:
     """The draft in the form, with the parsed stack or its error."""
     name, text = await field_of(request, "name"), str((await request.post()).get("text", "")).replace("\r\n", "\n")
     draft = Draft(name, text, bool(await field_of(request, "prune")), bool(await field_of(request, "new")))
+    if not (rights := visitor_of(request).rights).change(name):
+        draft.error = f"You are {rights}, and may not change the stack {name}."
+        return draft, None
     try:
         return draft, await asyncio.to_thread(read, name, text)
     except ComposeError as error:
@@ -207,7 +217,8 @@ class _JobReporter(Reporter):
 
 
 def _start(request: web.Request, name: str, work: Callable[[Reporter], Awaitable[None]]) -> None:
-    """Run `work` in the background; the stack's page shows its progress."""
+    """Run `work` in the background, in place of the stack's current job; the stack's page shows its progress."""
+    _require_stack(request, name)
     touch = request.app[CLUSTER].touch
     request.app[JOBS].start(f"stack {name}", lambda job: work(_JobReporter(job, touch)), touch)
 
@@ -236,7 +247,7 @@ async def rollback(request: web.Request) -> web.StreamResponse:
     session = session_of(request)
     chosen = find_revision(await history(session, name), name, int(number))
     _start(request, name, lambda reporter: actions.roll_back(session, name, chosen, reporter=reporter))
-    return await done(request, f"Stack {name} goes back to revision {number}", f"/stacks/{name}")
+    return await done(request, f"Stack {name} goes back to revision {number}", f"/stacks/{segment(name)}")
 
 
 @routes.post("/stacks/{name}/remove")

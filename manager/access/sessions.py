@@ -34,7 +34,7 @@ from flota.v1.sessions_pb2 import (
     OpenSessionRequest,
     OpenSessionResponse,
 )
-from flota.v1.users_pb2 import User
+from flota.v1.users_pb2 import User, UserRole
 
 _HOUR, _DAY = 3600.0, 86400.0
 _LINK = 600.0
@@ -91,7 +91,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         try:
             session = await self._store.update(open_it)
         except PermissionDenied as error:
-            await self._store.update(lambda tx: _end_sessions_of_subject(tx, claims))
+            await self._store.update(lambda tx: _demote_subject(tx, claims))
             caller = Caller(Kind.CALLER_USER, address=request.address, user=claims.name[:63] or "unnamed")
             self._record(caller, "single sign-on", str(error))
             raise
@@ -150,8 +150,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         config = cluster.spec.dashboard.sign_on
         if not config.issuer or claims.issuer != config.issuer or not claims.subject:
             raise PermissionDenied("this provider is not the swarm's")
-        role, stacks = rights_of(config, claims.groups)
-        if not role:
+        if not rights_of(config, claims.groups)[0]:
             raise PermissionDenied(f"no group of {claims.name} has a role in this swarm")
         # Only the subject identifies: at many providers users choose their own names.
         user = next((one for one in cluster.users.values() if one.subject == _subject(claims)), None)
@@ -165,7 +164,8 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
             user = cluster.users[claims.name]
             user.name, user.subject, user.serial = claims.name, _subject(claims), secrets.token_hex(16)
             user.created_at.CopyFrom(timestamp(self._clock.now()))
-        user.role, user.stacks[:] = role, stacks
+        user.groups[:] = sorted({group.name for group in config.groups} & set(claims.groups))
+        _follow_groups(cluster, user)
         return user
 
     def _record(self, caller: Caller, subject: str, error: str = "") -> None:
@@ -178,6 +178,23 @@ def end_sessions(cluster: Cluster, users: Iterable[str]) -> None:
     names = set(users)
     for key in [key for key, session in cluster.sessions.items() if session.user in names]:
         del cluster.sessions[key]
+
+
+def follow_provider(cluster: Cluster, forget_groups: bool) -> None:
+    """Give the users of single sign-on the rights that their groups have now, in a cluster that is to be stored."""
+    for user in cluster.users.values():
+        if user.subject:
+            if forget_groups:
+                del user.groups[:]
+            _follow_groups(cluster, user)
+
+
+def _follow_groups(cluster: Cluster, user: User) -> None:
+    """Webhooks and followed stacks act for a user without a session: one without a role remains as a viewer."""
+    role, stacks = rights_of(cluster.spec.dashboard.sign_on, user.groups)
+    if (role, stacks) != (user.role, list(user.stacks)):
+        end_sessions(cluster, [user.name])
+    user.role, user.stacks[:] = role or UserRole.USER_ROLE_VIEWER, stacks
 
 
 def _session_of(user: User, end: Timestamp, is_link: bool) -> BrowserSession:
@@ -193,12 +210,13 @@ def _invitation(cluster: Cluster, secret: str) -> BrowserSession | None:
     return _session_of(user, user.invitation.expires_at, is_link=True) if user is not None else None
 
 
-def _end_sessions_of_subject(tx: Transaction, claims: OpenSessionRequest.Claims) -> None:
+def _demote_subject(tx: Transaction, claims: OpenSessionRequest.Claims) -> None:
     cluster = _copy(tx)
-    before = len(cluster.sessions)
-    end_sessions(cluster, (user.name for user in cluster.users.values() if user.subject == _subject(claims)))
-    if len(cluster.sessions) < before:
-        tx.update(cluster)
+    for user in cluster.users.values():
+        if user.subject == _subject(claims) and user.groups:
+            del user.groups[:]
+            _follow_groups(cluster, user)
+            tx.update(cluster)
 
 
 def _subject(claims: OpenSessionRequest.Claims) -> str:

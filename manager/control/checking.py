@@ -9,7 +9,7 @@ from flota.manager.control.services import update_as_requested
 from flota.manager.operations import Operation, files, networks, services
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
-from flota.rpc.errors import FlotaError, InvalidArgument
+from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied
 from flota.v1.control_pb2 import CheckChangesRequest, CheckChangesResponse
 
 
@@ -28,6 +28,8 @@ class Checking(ControlBase):
                 try:
                     await op.attempt(tx, partial(_try, op, word, call))
                 except FlotaError as error:
+                    if request.only_asks and isinstance(error, PermissionDenied):
+                        return CheckChangesResponse(denied=str(error))
                     raise type(error)(f"{word.partition('_')[2]} {_name(call)}: {error}") from None
                 # A stack may be large, and this thread carries Raft's heartbeats. What changes meanwhile is seen.
                 await asyncio.sleep(0)

@@ -1,8 +1,8 @@
 """A change of the dashboard's settings, inside the transaction that changes the cluster's spec."""
 
-from flota.manager.access.sessions import end_sessions
+from flota.manager.access.sessions import follow_provider
 from flota.manager.store import Transaction
-from flota.rpc.errors import AlreadyExists
+from flota.rpc.errors import AlreadyExists, FailedPrecondition
 from flota.specs.dashboard import LEVEL, host_of
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.specs_pb2 import DashboardConfig
@@ -10,9 +10,9 @@ from flota.v1.types_pb2 import PortConfig
 
 
 def admit_dashboard(tx: Transaction, changed: Cluster, stored: Cluster) -> None:
-    """Keep the secret that clients never see, and end the sessions that the change outdates.
+    """Keep the secret that clients never see, and end the sessions and rights that the change outdates.
 
-    Raises FailedPrecondition (the feature level), AlreadyExists (a service has the host or the port).
+    Raises FailedPrecondition (feature level, ingress network), AlreadyExists (a service has the host or the port).
     """
     new, old = changed.spec.dashboard, stored.spec.dashboard
     if new.route or new.sign_on.issuer:
@@ -24,11 +24,17 @@ def admit_dashboard(tx: Transaction, changed: Cluster, stored: Cluster) -> None:
         _check_free(tx, new)
     if host_of(changed) != host_of(stored):
         changed.ClearField("sessions")
-    elif not is_same_client or (new.sign_on.groups, new.sign_on.claim) != (old.sign_on.groups, old.sign_on.claim):
-        end_sessions(changed, (user.name for user in changed.users.values() if user.subject))
+    if new.sign_on != old.sign_on:
+        follow_provider(changed, forget_groups=not is_same_client or new.sign_on.claim != old.sign_on.claim)
 
 
 def _check_free(tx: Transaction, config: DashboardConfig) -> None:
+    ingress = next((network for network in tx.networks if network.spec.ingress), None)
+    if ingress is None:
+        raise FailedPrecondition(
+            "the dashboard needs the ingress network: flota network create --ingress --driver overlay ingress"
+        )
+    tx.require(ingress)
     for service in tx.services:
         name = service.spec.annotations.name
         if any(route.host == config.route for route in service.spec.routes):

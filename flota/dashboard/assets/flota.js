@@ -47,9 +47,12 @@ function follow() {
     if (stream.readyState !== EventSource.CLOSED) return;
     stream = null;
     setTimeout(follow, 2000);
-    // A session that is over has a page that says so.
-    fetch("/search?q=").then((answer) => { if (answer.status === 401) location.reload(); }, () => {});
+    reloadIfLoggedOut();
   };
+}
+// A session that is over has a page that says so.
+function reloadIfLoggedOut() {
+  fetch("/search?q=").then((answer) => { if (answer.status === 401) location.reload(); }, () => {});
 }
 function rest() { if (stream) { stream.close(); stream = null; } }
 document.addEventListener("visibilitychange", () => (document.hidden ? rest() : follow()));

@@ -65,17 +65,24 @@
     list.replaceChildren();
     waiting = [];
     const words = filter.q.value.trim();
-    told.textContent = words ? `Searching for “${words}”…` : "Reading…";
+    const reading = told.textContent = words ? `Searching for “${words}”…` : "Reading…";
     const whose = box.dataset.task ? { task: box.dataset.task } : { service: box.dataset.service };
     const query = new URLSearchParams({ ...whose, q: words, since: filter.since.value });
     const mine = stream = new EventSource(`/lines?${query}`);
-    mine.addEventListener("open", () => { list.replaceChildren(); });
+    mine.addEventListener("open", () => { list.replaceChildren(); told.textContent = reading; });
     mine.addEventListener("lines", (event) => {
       const { lines, notes } = JSON.parse(event.data);
       show(lines);
       notes.forEach(say);
     });
     mine.addEventListener("end", (event) => { say(JSON.parse(event.data)); mine.close(); });
+    // Browsers do not try again after an error status, such as that of a front door between two managers.
+    mine.addEventListener("error", () => {
+      told.textContent = "The connection is lost; trying again…";
+      if (mine.readyState !== EventSource.CLOSED) return;
+      reloadIfLoggedOut();
+      setTimeout(() => { if (stream === mine) begin(); }, 2000);
+    });
   }
   filter.addEventListener("input", () => { clearTimeout(timer); timer = setTimeout(begin, 250); });
   filter.addEventListener("submit", (event) => { event.preventDefault(); begin(); });

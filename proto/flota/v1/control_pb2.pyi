@@ -2161,16 +2161,20 @@ class CheckChangesRequest(_message.Message):
         def WhichOneof(self, oneof_group: _WhichOneofArgType_call) -> _WhichOneofReturnType_call | None: ...
 
     CHANGES_FIELD_NUMBER: _builtins.int
+    ONLY_ASKS_FIELD_NUMBER: _builtins.int
+    only_asks: _builtins.bool
+    """The caller asks about its rights and attempts nothing: a lack of them is the answer, not an error in the audit log."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckChangesRequest.Change]: ...
     def __init__(
         self,
         *,
         changes: _abc.Iterable[Global___CheckChangesRequest.Change] | None = ...,
+        only_asks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "only_asks", b"only_asks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2180,12 +2184,17 @@ Global___CheckChangesRequest: _TypeAlias = CheckChangesRequest  # noqa: Y015
 class CheckChangesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    DENIED_FIELD_NUMBER: _builtins.int
+    denied: _builtins.str
+    """With only_asks: why the caller may not make the changes."""
     def __init__(
         self,
+        *,
+        denied: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -63,6 +63,7 @@ class User(_message.Message):
     KEYS_FIELD_NUMBER: _builtins.int
     RENEWED_AT_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     role: Global___UserRole.ValueType
     serial: _builtins.str
@@ -93,6 +94,10 @@ class User(_message.Message):
     def renewed_at(self) -> _timestamp_pb2.Timestamp:
         """When the newest certificate was issued."""
 
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """That user's groups at the last sign-in, as far as they had a role."""
+
     def __init__(
         self,
         *,
@@ -106,10 +111,11 @@ class User(_message.Message):
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         renewed_at: _timestamp_pb2.Timestamp | None = ...,
         subject: _builtins.str = ...,
+        groups: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

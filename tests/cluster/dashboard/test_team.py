@@ -124,6 +124,50 @@ def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser
     page.goto("/services/shop_web")
     m1.flota("user", "update", "otto", "--role", "viewer")
     expect(page.locator("h1")).to_have_text("Log in to flota")
+    assert "CheckChanges" not in m1.flota("audit"), "looking at a page is no attempt that was refused"
+
+
+def test_an_operator_aborts_one_canary_and_promotes_the_next(lab: Lab, root: str, browser: Browser) -> None:
+    m1, page = lab.nodes["m1"], enter(browser, invite(lab, "cara", "--role", "operator", "--stack", "shop"))
+    page.goto("/services/shop_site")
+
+    def is_compared() -> bool:
+        ask(lab, root, team.SITE)
+        page.wait_for_timeout(200)
+        return "0" not in page.locator("#canary tbody tr").first.locator("td").all_inner_texts()
+
+    for button, shown in (("Abort", "EUR"), ("Promote", "CHF")):
+        m1.flota(
+            "service", "update", "-d", "--canary=50%", "--update-monitor=1s", "--env-add=CURRENCY=CHF", "shop_site"
+        )
+        expect(page.locator("#canary")).to_contain_text("50 %")
+        wait_until(is_compared, "both versions have requests")
+        page.get_by_role("button", name=f"{button} the canary").click()
+        expect(page.locator("#canary")).to_have_count(0)
+        expect(page.locator("#environment")).to_contain_text(shown)
+        expect(page.locator("h1")).to_contain_text("Running")
+
+
+def test_a_site_under_the_same_domain_cannot_use_the_session(lab: Lab, browser: Browser) -> None:
+    page = enter(browser, invite(lab, "alma", "--role", "admin"))
+    page.goto("/services/shop_db")
+    shell = page.get_by_role("link", name="Shell").get_attribute("href")
+    csrf = page.locator("input[name=csrf]").first.input_value()
+    page.goto(f"https://{team.SITE}/")
+    connect = """(url) => new Promise((done) => {
+      const socket = new WebSocket(url); socket.onopen = () => done("open"); socket.onerror = () => done("refused");
+    })"""
+    assert page.evaluate(connect, f"wss://{HOST}{shell.replace('/shell', '/terminal')}") == "refused"
+    # Cookies for the whole domain, as large as those of sign-in proxies, come to the dashboard too.
+    for number in range(3):
+        page.evaluate(f"document.cookie = 'big{number}={'x' * 3500}; domain={team.DOMAIN}'")
+    page.set_content(
+        f'<form method="post" action="https://{HOST}/services/shop_db/stop">'
+        f'<input name="csrf" value="{csrf}"><button>Send</button></form>'
+    )
+    page.get_by_role("button").click()
+    expect(page.locator("main")).to_contain_text("This comes from another site")
+    assert page.goto("/services/shop_db").status == 200
 
 
 def test_an_admin_invites_and_reads_the_audit_log(lab: Lab, browser: Browser) -> None:
@@ -143,6 +187,10 @@ def test_an_admin_invites_and_reads_the_audit_log(lab: Lab, browser: Browser) ->
     page.get_by_role("link", name="Shell").click()
     expect(page.locator(".xterm-rows")).to_contain_text("#")
     assert page.errors == []
+    other = page.context.new_page()
+    other.goto("/")
+    other.get_by_role("button", name="Log out").click()
+    expect(page.locator("#ended")).not_to_be_empty()
 
 
 def test_groups_of_a_provider_become_roles(lab: Lab, browser: Browser) -> None:
@@ -166,14 +214,32 @@ def test_groups_of_a_provider_become_roles(lab: Lab, browser: Browser) -> None:
     expect(admin.locator("h1")).to_have_text("Log in to flota")
 
 
+def test_a_manager_that_is_cut_off_makes_way(lab: Lab, browser: Browser) -> None:
+    page = enter(browser, invite(lab, "pia", "--role", "viewer"))
+    # Front doors try the managers in the order of their addresses.
+    lab.partition(["m1"], ["m2", "m3"])
+    try:
+        wait_until(lambda: lab.nodes["m2"].flota("service", "scale", "-d", "shop_mail=2", check=False), "m2 decides")
+        rows = page.locator("#tasks tbody tr")
+        wait_until(lambda: page.goto("/services/shop_mail") and rows.count() == 2, "the page has the new state")
+        expect(page.locator("#stale")).to_have_count(0)
+    finally:
+        lab.heal()
+    wait_until(lambda: lab.nodes["m1"].flota("node", "ls", check=False).count("Reachable") == 2, "m1 is back")
+
+
 def test_a_session_holds_on_whichever_manager_lives(lab: Lab, browser: Browser) -> None:
     page = enter(browser, invite(lab, "max", "--role", "operator"))
     page.goto("/services/shop_mail")
-    # Front doors try the managers in the order of their addresses.
-    lab.kill("m1")
+    # The front door has stayed with it since m1 was cut off.
+    lab.kill("m2")
     expect(page.locator("#lost")).to_be_hidden()
     other = page.context.new_page()
     wait_until(lambda: other.goto("/").status == 200 and not other.locator("#stale").count(), "another one serves")
     page.get_by_label("Replicas", exact=True).fill("3")
     page.get_by_role("button", name="Scale").click()
     expect(page.locator("#notes")).to_contain_text("is scaled to 3")
+    other.goto("/")
+    lab.kill("m1")
+    wait_until(lambda: other.goto("/").status == 200 and other.locator("#stale").count(), "the last one serves")
+    expect(other.locator("#stale")).to_contain_text("This may be old")

@@ -1,9 +1,11 @@
 """What a service's page answers, the figures behind it, and the forms of secrets and configs."""
 
+import asyncio
 import re
 import time
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from flota.client import services
@@ -68,6 +70,9 @@ def test_the_newest_crash_with_its_signal() -> None:
     crash = details.last_crash([task("a", 10, 1), task("b", 20, 137)], 0)
     assert (crash.task_id, crash.status, crash.count_of_failed) == ("b", "exit status 137 (SIGKILL)", 2)
     assert details.last_crash([task("a", 10, 1)], 15) is None
+    ended = Task(status={"state": TaskState.TASK_STATE_COMPLETE, "timestamp": {"seconds": 10}})
+    assert details.last_crash([ended], 0) is None
+    assert details.last_crash([ended], 0, should_run=True).status == "exit status 0"
 
 
 async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:
@@ -109,9 +114,31 @@ async def test_a_rotation_updates_the_services_and_keeps_the_file_name(site: Sit
     assert "key.2 is created, and the update of web has begun" in page
     await site.until(lambda: getattr(used()[0], f"{word}_id") != old)
     assert (getattr(used()[0], f"{word}_name"), used()[0].file.name) == ("key.2", "key")
+    assert "it is replaced by key.2" in await site.post(f"/resources/{kind}/{old}/rotate", content="third")
     if kind == "configs":
         stored = await session.control.GetConfig(GetConfigRequest(config_id=used()[0].config_id))
         assert stored.config.spec.data == b"second\nline"
+
+
+async def test_a_secret_that_a_label_names_is_neither_rotated_nor_offered_for_removal(site: Site) -> None:
+    await site.create("web")
+    await site.post("/resources/secrets", name="staff", content="first")
+    labels = {"traefik.http.middlewares.in.basicauth.usersfile": "/run/secrets/staff"}
+    await services.change(site.cluster.session, "web", lambda spec: spec.annotations.labels.update(labels))
+    tables = site.cluster.tables
+    await site.until(lambda: tables.secrets and any(one.spec.annotations.labels for one in tables.services.values()))
+    [secret] = tables.secrets
+    assert f"{secret}/r" not in await site.get("/resources/secrets")
+    assert "named in a label of web" in await site.post(f"/resources/secrets/{secret}/rotate", content="second")
+    assert len(tables.secrets) == 1
+
+
+async def test_logging_out_ends_the_open_pages(site: Site) -> None:
+    async with site.client.get(site.url("/nodes"), headers={"Accept": "text/event-stream"}) as stream:
+        await stream.content.readline()
+        await site.post("/leave")
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await asyncio.wait_for(stream.read(), 10)
 
 
 async def test_cells_have_their_labels_for_phones(site: Site) -> None:

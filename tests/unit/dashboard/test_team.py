@@ -1,8 +1,10 @@
 """Sessions, roles and the team's pages, before the real control API. TLS is in tests/cluster/dashboard."""
 
+import asyncio
 import re
 import time
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 
 import aiohttp
 import grpc
@@ -11,10 +13,13 @@ from aiohttp.test_utils import TestServer
 from joserfc import jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import ECKey, KeySet
+from yarl import URL
 
 from flota.cli.session import Session
 from flota.client import services
-from flota.dashboard.actions import own_path
+from flota.client.errors import Refused
+from flota.dashboard import pages
+from flota.dashboard.actions import JOBS, own_path
 from flota.dashboard.people import SESSION_COOKIE, People
 from flota.dashboard.serving import make_app
 from flota.dashboard.sign_on import verified
@@ -22,7 +27,14 @@ from flota.manager.access import audit
 from flota.specs.dashboard import ROLES, parse_group, rights_of
 from flota.specs.ownership import STACK
 from flota.v1.audit_pb2 import AuditRecord
-from flota.v1.control_pb2 import CreateServiceRequest, GetClusterRequest, ListRoutesRequest, UpdateClusterRequest
+from flota.v1.control_pb2 import (
+    CreateServiceRequest,
+    GetClusterRequest,
+    ListRoutesRequest,
+    RemoveNetworkRequest,
+    RemoveServiceRequest,
+    UpdateClusterRequest,
+)
 from flota.v1.sessions_pb2 import GetSessionRequest, GetSignOnRequest, OpenSessionRequest
 from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
 from flota.v1.users_pb2 import InviteUserRequest, RemoveUserRequest, UpdateUserRequest
@@ -50,6 +62,10 @@ async def create(session: Session, name: str, stack: str = "", host: str = "") -
     if host:
         spec.routes.add(host=host)
     await session.control.CreateService(CreateServiceRequest(spec=spec))
+
+
+def publish(spec: ServiceSpec) -> None:
+    spec.endpoint.ports.add(target_port=1, published_port=8443)
 
 
 @pytest.fixture
@@ -128,6 +144,54 @@ async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
         assert page.index("shop_web") < page.index("blog_web"), path
 
 
+async def test_the_job_of_a_stack_is_not_for_others_to_replace(routed: Site) -> None:
+    jobs = routed.server.app[JOBS]
+    jobs.start("stack blog", lambda _: asyncio.Event().wait(), lambda: None)
+    running = jobs.of("stack blog")
+    for user in (("vera", "viewer"), ("otto", "operator", "shop")):
+        await log_in(routed, *user)
+        form = {"csrf": routed.csrf, "name": "blog", "text": "services: {web: {image: web:1}}"}
+        for path in ("/stacks/blog/remove", "/deploy"):
+            async with routed.client.post(routed.url(path), data=form) as answer:
+                assert "may not change the stack blog" in await answer.text()
+        await routed.get("/stacks/blog/edit", 403)
+        await routed.get("/tasks/any/shell", 403)
+    assert (jobs.of("stack blog"), running.running) == (running, True)
+
+
+async def test_a_name_of_a_stack_cannot_lead_a_form_elsewhere(routed: Site) -> None:
+    await create(routed.cluster.session, "odd", "../users/ada/remove?")
+    await routed.until(lambda: len(routed.cluster.tables.services) == 3)
+    await log_in(routed, "ada", "admin")
+    path = "/stacks/..%2Fusers%2Fada%2Fremove%3F"
+    assert f'href="{path}"' in await routed.get("/services/odd")
+    async with routed.client.get(URL(routed.url("") + path, encoded=True)) as answer:
+        assert re.findall(r'action="(/stacks[^"]+)"', await answer.text()) == [f"{path}/remove"]
+
+
+async def test_one_user_cannot_take_all_streams(routed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pages, "_MOST_OF_USER", 1)
+    async with AsyncExitStack() as streams:
+
+        async def follow() -> int:
+            asked = routed.client.get(routed.url("/nodes"), headers={"Accept": "text/event-stream"})
+            return (await streams.enter_async_context(asked)).status
+
+        await log_in(routed, "vera", "viewer")
+        assert [await follow(), await follow()] == [200, 429]
+        await log_in(routed, "ada", "admin")
+        assert await follow() == 200
+
+
+async def test_the_route_keeps_its_port_and_the_ingress_network(routed: Site) -> None:
+    session = routed.cluster.session
+    with pytest.raises(Refused, match="needed for the dashboard"):
+        await services.change(session, "blog_web", publish)
+    await session.control.RemoveService(RemoveServiceRequest(service_id="shop_web"))
+    with pytest.raises(grpc.aio.AioRpcError, match="in use by the dashboard"):
+        await session.control.RemoveNetwork(RemoveNetworkRequest(network_id="ingress"))
+
+
 async def test_an_admin_invites_changes_and_removes(routed: Site) -> None:
     await log_in(routed, "ada", "admin")
     assert f"https://{HOST}/invite/" in await routed.post("/users", name="ben", role="operator", stacks="shop, blog")
@@ -153,7 +217,8 @@ async def test_routes_are_listed_found_and_kept_apart_from_the_dashboard(routed:
         await create(session, "other", host=HOST)
     with pytest.raises(grpc.aio.AioRpcError, match="leads to service shop_web already"):
         await configure(session, "shop.example.com")
-    await services.change(session, "blog_web", lambda spec: spec.endpoint.ports.add(target_port=1, published_port=8443))
+    await configure(session, "")
+    await services.change(session, "blog_web", publish)
     with pytest.raises(grpc.aio.AioRpcError, match="blog_web publishes port 8443"):
         await configure(session, "other.example.com")
 
@@ -165,6 +230,10 @@ async def test_the_provider_decides_who_and_the_groups_what(routed: Site) -> Non
         claims = OpenSessionRequest.Claims(issuer=ISSUER, subject=subject, name=name, groups=groups)
         return GetSessionRequest(token=(await session.sessions.OpenSession(OpenSessionRequest(claims=claims))).token)
 
+    async def rights() -> tuple:
+        user = (await session.control.GetCluster(GetClusterRequest())).cluster.users["sue"]
+        return user.role, user.stacks
+
     first = await sign_on("1", "sue", "shop")
     assert (await session.sessions.GetSession(first)).session.stacks == ["shop"]
     with pytest.raises(grpc.aio.AioRpcError, match="another user is called sue"):
@@ -173,13 +242,17 @@ async def test_the_provider_decides_who_and_the_groups_what(routed: Site) -> Non
         await sign_on("1", "sue", "guests")
     with pytest.raises(grpc.aio.AioRpcError, match="has ended"):
         await session.sessions.GetSession(first)
+    assert await rights() == (ROLES["viewer"], []), "her webhooks and followed stacks can change nothing"
     second = await sign_on("1", "renamed", "ops")
     assert (await session.sessions.GetSession(second)).session.user == "sue"
     shown = (await session.control.GetCluster(GetClusterRequest())).cluster
     assert (len(shown.sessions), shown.spec.dashboard.sign_on.client_secret) == (0, "")
+    await configure(session, groups=(*GROUPS, "more=viewer"))
+    assert (await session.sessions.GetSession(second)).session.role == ROLES["admin"], "her rights are the same"
     await configure(session, groups=("ops=viewer",))
     with pytest.raises(grpc.aio.AioRpcError, match="has ended"):
         await session.sessions.GetSession(second)
+    assert await rights() == (ROLES["viewer"], []), "without another sign-in"
     assert (await session.sessions.GetSignOn(GetSignOnRequest())).config.client_secret == "hush"
     assert "another browser" in await routed.get("/sign-on/callback?code=1&state=2", 401)
 
