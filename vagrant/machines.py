@@ -317,6 +317,9 @@ def _disk(name: str, address: str, base: Path, where: Path) -> Iterator[Path]:
     run("mount", "-t", "overlay", "overlay", "-o", f"lowerdir={base},upperdir={upper},workdir={work}", str(merged))
     try:
         (merged / "etc/hostname").write_text(f"{name}\n")
+        # As Debian's installer does; sudo would wait for DNS each time.
+        with (merged / "etc/hosts").open("a") as hosts:
+            hosts.write(f"127.0.1.1 {name}\n")
         # Only this repository is reachable: the machine already has the Debian packages that flota needs.
         for sources in [merged / "etc/apt/sources.list", *(merged / "etc/apt/sources.list.d").iterdir()]:
             sources.unlink(missing_ok=True)

@@ -76,7 +76,7 @@ table inet flota {{
     chain from_wan {{
         {tunnelled} accept
         tcp dport {_TRANSFER_PORTS} accept
-        meta l4proto {{ icmp, ipv6-icmp }} accept
+        meta l4proto {{ icmp, icmpv6 }} accept
         ct state established,related accept
         drop
     }}
