@@ -6,6 +6,7 @@ Property tests are the same on every run of `make test`, and look for something 
 other ones each time.
 """
 
+import os
 import signal
 import threading
 
@@ -19,6 +20,11 @@ from tests.examples import EXPLORED
 _LONGEST = 60
 # How long an example takes says something about the machine, not about the property.
 _PATIENT = [HealthCheck.too_slow, HealthCheck.filter_too_much]
+
+# No test's command follows the developer's context to a real swarm.
+os.environ["FLOTA_IN_LAB"] = "1"
+for _variable in ("FLOTA_CONTEXT", "FLOTA_CREDENTIALS"):
+    os.environ.pop(_variable, None)
 
 settings.register_profile(
     "steady", derandomize=True, deadline=None, database=None, max_examples=100, suppress_health_check=_PATIENT

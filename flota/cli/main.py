@@ -107,6 +107,8 @@ COMMANDS = dict(
 @click.pass_context
 def root(ctx: click.Context, host: str | None, context: str | None, consistency: str | None, version: bool) -> None:
     """Run containers on a cluster of machines, with Docker Swarm's commands."""
+    if context == "":
+        raise click.BadParameter("a name is needed", param_hint="--context")
     ctx.obj = Settings(host or "", context or "", "stale" if consistency == "stale" else "")
     if version:
         from importlib.metadata import version as version_of

@@ -8,6 +8,7 @@ import os
 
 from flota.client.choice import choose
 from flota.rpc import direct
+from flota.rpc.wire import values_of
 
 # By command: the kinds of names that its argument takes, and whether it takes several.
 ARGUMENTS = {
@@ -86,34 +87,8 @@ def _names(socket: str, kinds: list[str]) -> set[str] | None:
     for kind in kinds:
         found = [answer]
         for number in _LISTS[kind][1]:
-            found = [value for message in found for value in _values(message, number)]
+            found = [value for message in found for value in values_of(message, number)]
         if kind == "stack":
-            found = [value for label in found if _values(label, 1) == [_STACK_LABEL] for value in _values(label, 2)]
+            found = [value for label in found if values_of(label, 1) == [_STACK_LABEL] for value in values_of(label, 2)]
         names.update(value.decode() for value in found)
     return names
-
-
-def _values(message: bytes, number: int) -> list[bytes]:
-    """The values of a field that is a text or a message, in protobuf's wire format."""
-    values, at = [], 0
-    while at < len(message):
-        tag, at = _varint(message, at)
-        wire_type = tag & 7
-        if wire_type == 0:
-            _, at = _varint(message, at)
-        elif wire_type == 2:
-            length, at = _varint(message, at)
-            if tag >> 3 == number:
-                values.append(message[at : at + length])
-            at += length
-        else:
-            at += 8 if wire_type == 1 else 4
-    return values
-
-
-def _varint(message: bytes, at: int) -> tuple[int, int]:
-    value = shift = 0
-    while message[at] & 0x80:
-        value |= (message[at] & 0x7F) << shift
-        at, shift = at + 1, shift + 7
-    return value | message[at] << shift, at + 1

@@ -9,8 +9,9 @@ from flota.client.errors import InvalidInput
 
 TCP, SSH = "tcp://", "ssh://"
 MANAGER_PORT = 2377
-# The first line of `flota dial-stdio`. What a login script prints before it is skipped.
-GREETING = b"flota-dial-stdio-1\n"
+# The first line of `flota dial-stdio` has this, then the id of the machine's swarm, if any. What a login script prints
+# before it is skipped.
+GREETING = b"flota-dial-stdio-1 "
 # Neither a user nor a host begins with "-": ssh would read it as an option.
 _MACHINE = r"(?:(\w[\w.@+\\-]*)@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\])(?::([0-9]{1,5}))?"
 

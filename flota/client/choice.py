@@ -9,17 +9,21 @@ import os
 DEFAULT_HOST = "unix:///run/flota/flota.sock"
 # The context that always exists: this machine's daemon.
 DEFAULT_CONTEXT = "default"
-CURRENT_FILE = "current-context"
 
 
 def home() -> str:
     return os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "flota")
 
 
+def current_file() -> str:
+    """A lab's machines share the user's home, but must not follow the user's context to a real swarm."""
+    return os.path.join(home(), "current-context-in-labs" if os.environ.get("FLOTA_IN_LAB") else "current-context")
+
+
 def current_context() -> str:
     """The name that `flota context use` was given last."""
     try:
-        with open(os.path.join(home(), CURRENT_FILE), "rb") as file:
+        with open(current_file(), "rb") as file:
             return file.read(256).decode(errors="replace").strip() or DEFAULT_CONTEXT
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return DEFAULT_CONTEXT
@@ -31,7 +35,7 @@ def choose(host: str = "", context: str = "") -> tuple[str, str, str]:
     if not context and (host := host or os.environ.get("FLOTA_HOST", "")):
         return host, "", credentials
     context = context or os.environ.get("FLOTA_CONTEXT", "")
-    if not context and credentials:
+    if not context and "FLOTA_CREDENTIALS" in os.environ:
         return "", "", credentials
     context = context or current_context()
     return (DEFAULT_HOST, "", "") if context == DEFAULT_CONTEXT else ("", context, "")

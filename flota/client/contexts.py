@@ -10,6 +10,7 @@ import json
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,12 +27,14 @@ _FILE = "context.json"
 class Context(NamedTuple):
     """`hosts` are managers of one swarm: all ssh://[USER@]HOST[:PORT], or all tcp://HOST:PORT.
 
-    `learned` are the managers that the swarm itself has named; they are tried after `hosts`.
+    `learned` are the managers that the swarm itself has named; they are tried after `hosts`. `swarm` is the id that
+    machines over SSH must have; over TLS the root certificate tells swarms apart.
     """
 
     name: str
     hosts: tuple[str, ...]
     learned: tuple[str, ...] = ()
+    swarm: str = ""
 
     @property
     def address(self) -> str:
@@ -81,8 +84,8 @@ def load(name: str) -> Context:
     except FileNotFoundError:
         raise _missing(name) from None
     except (ValueError, KeyError, TypeError, RecursionError, InvalidInput) as error:
-        raise ClientError(f"{path} is damaged ({error}): flota context rm {name}, and add it again") from None
-    return Context(name, tuple(hosts), tuple(learned))
+        raise ClientError(f"{path} is damaged ({error}): flota context rm --force {name}, and add it again") from None
+    return Context(name, tuple(hosts), tuple(learned), str(stored.get("swarm", "")))
 
 
 def _missing(name: str) -> Missing:
@@ -98,8 +101,15 @@ def save(context: Context, files: Mapping[str, bytes] | None = None) -> None:
     address_of(",".join((*context.hosts, *context.learned)))
     for name, data in (files or {}).items():
         replace_file(context.directory / name, data)
-    text = json.dumps({"hosts": context.hosts, "learned": context.learned}, indent=2)
+    text = json.dumps({"hosts": context.hosts, "learned": context.learned, "swarm": context.swarm}, indent=2)
     replace_file(context.directory / _FILE, f"{text}\n".encode())
+
+
+def pin(context: Context, swarm: str) -> None:
+    """Record the swarm of a context that has none yet, if its file can be written."""
+    with suppress(ClientError, OSError):
+        if swarm and not context.swarm and load(context.name) == context:
+            save(context._replace(swarm=swarm))
 
 
 def remove(name: str) -> None:
@@ -119,15 +129,20 @@ def use(name: str) -> None:
     """Send later commands to this context. Raises Missing."""
     if name != DEFAULT:
         load(name)
-    replace_file(home() / choice.CURRENT_FILE, f"{name}\n".encode())
+    replace_file(Path(choice.current_file()), f"{name}\n".encode())
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Write a file that only its owner can read, whole or not at all."""
+    """Write a file whole or not at all. A new one is for its owner alone; another keeps its owner and mode."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     new = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
     try:
         with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            # Root may renew the files of a user, by sudo.
+            with suppress(FileNotFoundError, PermissionError):
+                former = path.stat()
+                os.fchown(file.fileno(), former.st_uid, former.st_gid)
+                os.fchmod(file.fileno(), former.st_mode & 0o777)
             file.write(data)
             file.flush()
             os.fsync(file.fileno())

@@ -17,7 +17,7 @@ _NOT_FOUND = r"\b(\w+) (\S+) not found$|\bno such (?:task or )?(\w+): (\S+)$"
 
 
 async def names_of(session: Session, kind: str) -> list[str]:
-    """`kind` is service, stack, node, network, secret, config or user; others have none."""
+    """`kind` is service, stack, node, network, secret, config, user, volume or image; others have none."""
     from flota.v1 import control_pb2 as pb
 
     control = session.control
@@ -42,6 +42,14 @@ async def names_of(session: Session, kind: str) -> list[str]:
             from flota.v1.users_pb2 import ListUsersRequest
 
             return [one.name for one in (await session.users.ListUsers(ListUsersRequest())).users]
+        case "volume":
+            nodes = (await control.ListNodes(pb.ListNodesRequest())).nodes
+            return [one.name for node in nodes for one in node.description.volumes]
+        case "image":
+            from flota.v1.local_pb2 import ListImagesRequest
+
+            images = (await session.agent.ListImages(ListImagesRequest())).images if not session.remote else ()
+            return [reference for image in images for reference in image.references]
     return []
 
 

@@ -39,7 +39,7 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
     except grpc.aio.AioRpcError:
         # The command's own calls report it; managers of earlier releases renew nothing.
         return
-    if target.credentials or not os.access(target.certificates, os.W_OK):
+    if target.credentials or answer.user.fixed_end or not os.access(target.certificates, os.W_OK):
         _warn_of_end(target, answer, warn)
         return
     try:
@@ -67,10 +67,12 @@ async def _renew(users: UsersAsyncStub, target: Target, own: Credentials) -> Non
 
 
 def _warn_of_end(target: Target, answer: GetCallerResponse, warn: Callable[[str], None]) -> None:
-    where = "FLOTA_CREDENTIALS" if target.credentials else f"{target.certificates} (read-only)"
+    where = "FLOTA_CREDENTIALS" if target.credentials else str(target.certificates)
+    if not (target.credentials or answer.user.fixed_end):
+        where += " (read-only)"
     if answer.former_root:
         warn(f"the certificate in {where} is of a replaced root, and ends with the next rotation: replace it")
-    elif answer.renew and answer.expires_at.seconds - time.time() < _WARNING:
+    elif (answer.renew or answer.user.fixed_end) and answer.expires_at.seconds - time.time() < _WARNING:
         warn(f"the certificate in {where} ends {answer.expires_at.ToDatetime():%Y-%m-%d %H:%M} UTC: replace it")
 
 

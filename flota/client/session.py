@@ -149,10 +149,14 @@ class Session:
     async def open(self, may_ask: bool = True) -> None:
         """Needed before the first call over SSH. `may_ask`: whether ssh may prompt. Raises Unavailable."""
         if self.host.startswith(SSH):
+            from flota.client.contexts import pin
             from flota.client.ssh import Tunnel
 
-            self.tunnel = Tunnel(machines_of(self.host), may_ask)
+            context = self.target.context
+            self.tunnel = Tunnel(machines_of(self.host), may_ask, context.swarm if context is not None else "")
             await self.tunnel.open()
+            if context is not None:
+                pin(context, self.tunnel.swarm)
 
     async def info(self) -> InfoResponse:
         """This machine's data from its daemon; empty for a remote manager."""
@@ -318,6 +322,11 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
     renewal = asyncio.create_task(keep_current(session.users, session.target, session.credentials, session.warn))
     try:
         yield
+    except Exception:
+        # A command that always ends with a status, such as `stack diff`, renews as well.
+        await asyncio.wait([renewal])
+        raise
+    else:
         await renewal
     finally:
         renewal.cancel()

@@ -2,6 +2,7 @@
 
 On the manager, `flota dial-stdio` joins its standard input and output to the daemon's socket. Here a socket in a
 private directory stands in for that one; each connection to it is one `ssh` to the first manager that answers.
+A machine keeps its name and host key when it moves to another swarm, so each says which swarm it is in.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ class _Link:
         assert process.stdout is not None
         assert process.stdin is not None
         self.machine, self.reader, self.writer = machine, process.stdout, process.stdin
+        self.swarm = ""
         self._process = process
         self._last_line = ""
         self._errors = asyncio.create_task(self._read_errors())
@@ -74,8 +76,12 @@ class _Link:
 class Tunnel:
     """`open`, use `socket`, then `close`. `machine` is the manager that answered last."""
 
-    def __init__(self, machines: Sequence[str], may_ask: bool = True) -> None:
-        """`may_ask`: whether ssh may ask on the terminal for a password, or about a host's key."""
+    def __init__(self, machines: Sequence[str], may_ask: bool = True, swarm: str = "") -> None:
+        """`may_ask`: whether ssh may ask on the terminal for a password, or about a host's key.
+
+        Machines of another swarm than the one with the id `swarm` are refused; without it, than the first to answer.
+        """
+        self.swarm = swarm
         self._machines = list(machines)
         self._may_ask = may_ask
         self._directory = self.socket = self.machine = ""
@@ -136,7 +142,7 @@ class Tunnel:
         if link is None:
             said = "; ".join(f"{machine}: {reasons[machine]}" for machine in self._machines)
             raise Unavailable(f"Cannot connect over SSH to {said}")
-        self.machine = link.machine
+        self.machine, self.swarm = link.machine, self.swarm or link.swarm
         self._machines.sort(key=lambda machine: machine != self.machine)
         return link
 
@@ -170,7 +176,10 @@ class Tunnel:
         link, greeted = _Link(machine, process), False
         try:
             await link.reader.readuntil(GREETING)
-            greeted = True
+            link.swarm = (await link.reader.readuntil(b"\n")).decode(errors="replace").strip()
+            greeted = not self.swarm or link.swarm in ("", self.swarm)
+            if not greeted:
+                reasons[machine] = f"it is in another swarm now, {link.swarm}: add a context for that one"
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             reasons[machine] = await link.why_ended()
         finally:

@@ -43,6 +43,9 @@ def target_of(host: str = "", context: str = "") -> Target:
         from flota.client.credentials import unpack
 
         return Target(unpack(credentials)[0], credentials=credentials)
+    if not context:
+        # CI systems set a secret that a job may not have to nothing. The job must not go to its runner's swarm.
+        raise InvalidInput("FLOTA_CREDENTIALS is empty: give it the value of `flota user create --ci`, or unset it")
     from flota.client.contexts import load
 
     found = load(context)

@@ -12,11 +12,11 @@ import grpc
 from aiohttp import WSMsgType, web
 
 from flota.client.human import seconds_of, short_image
-from flota.client.summaries import display_name
+from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, require, session_of, show, visitor_of
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_terminal, short_name
+from flota.v1.task_states import is_terminal
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
 from flota.v1.types_pb2 import TaskState
 
@@ -50,8 +50,8 @@ async def task(request: web.Request) -> web.StreamResponse:
             "name": display_name(found) if found.slot else found.service_annotations.name,
             "node": nodes.get(found.node_id, ""),
             "image": short_image(found.spec.container.image),
-            "state": short_name(found.status.state).lower(),
-            "why": found.status.error or found.status.message,
+            "state": state_word_of(found),
+            "why": found.status.error or waiting_note(found),
             "since": seconds_of(found.status.timestamp),
             "runs": found.status.state == TaskState.TASK_STATE_RUNNING,
             "over": is_terminal(found),

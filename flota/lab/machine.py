@@ -143,8 +143,11 @@ def boot(lab: str, name: str, config: Boot) -> Booting:
 
 def environment(python: str = "") -> dict[str, str]:
     """What commands on a machine find: flota (of that Python) on the path, and nothing that leads to another daemon."""
-    kept = {name: value for name, value in os.environ.items() if name not in ("FLOTA_HOST", "DOCKER_HOST")}
-    return kept | {"PATH": layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))}
+    leading_away = ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS", "DOCKER_HOST")
+    kept = {name: value for name, value in os.environ.items() if name not in leading_away}
+    path = layout.path_with(python or sys.executable, kept.get("PATH", os.defpath))
+    # With FLOTA_IN_LAB commands ignore the context that the user chose outside (flota/client/choice.py).
+    return kept | {"PATH": path, "FLOTA_IN_LAB": "1"}
 
 
 def check_tools() -> None:

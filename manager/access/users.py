@@ -88,6 +88,9 @@ class Users(users_pb2_grpc.UsersServicer):
                     f"user {request.name} exists: remove it first, or give it another certificate by an invitation"
                 )
             user = _add(cluster, request.name, request.role, request.stacks, now)
+            if life is not None:
+                tx.check_level("a certificate with a life of its own", _RENEWAL_LEVEL)
+                user.fixed_end = True
             chain = user_certificates.issue(cluster, user, request.csr, now, life)
             tx.update(cluster)
             return CreateUserResponse(user=user, certificate=chain, root=roots_of(cluster), managers=self._managers())
@@ -149,6 +152,7 @@ class Users(users_pb2_grpc.UsersServicer):
         def accept(tx: Transaction) -> AcceptInvitationResponse:
             cluster, now = _copy(tx), self._clock.now()
             user = invitations.redeem(cluster, request.secret, now)
+            user.fixed_end = user.fixed_end and not request.csr
             chain = user_certificates.issue(cluster, user, request.csr, now) if request.csr else b""
             tx.update(cluster)
             return AcceptInvitationResponse(user=user, certificate=chain, root=roots_of(cluster))
@@ -170,6 +174,8 @@ class Users(users_pb2_grpc.UsersServicer):
             if user.subject:
                 raise FailedPrecondition(f"user {user.name} has the role of groups: flota dashboard --oidc-group")
             before = user.role, list(user.stacks)
+            if request.add_stacks and before == (UserRole.USER_ROLE_OPERATOR, []):
+                raise InvalidArgument(f"user {user.name} may change all stacks already: --stack limits an operator")
             user.role = request.role or user.role
             user.stacks[:] = sorted(_updated_stacks(user, request))
             _check_rights(user.role, user.stacks)
@@ -193,7 +199,7 @@ class Users(users_pb2_grpc.UsersServicer):
                 answer.expires_at.FromDatetime(certificate.not_valid_after_utc)
                 answer.former_root = not user_certificates.is_of_newest_root(cluster, certificate)
                 is_due = user_certificates.is_due(cluster, user, certificate, self._clock.now())
-                answer.renew = is_due and cluster.feature_level >= _RENEWAL_LEVEL
+                answer.renew = is_due and not user.fixed_end and cluster.feature_level >= _RENEWAL_LEVEL
         return answer
 
     async def RenewCertificate(self, request: RenewCertificateRequest, context: Any) -> RenewCertificateResponse:
@@ -206,6 +212,8 @@ class Users(users_pb2_grpc.UsersServicer):
             tx.check_level("renewing a user's certificate", _RENEWAL_LEVEL)
             current_rights(tx, caller)
             cluster = _copy(tx)
+            if cluster.users[caller.user].fixed_end:
+                raise FailedPrecondition(f"the certificates of user {caller.user} have a fixed end: ask an admin")
             chain = user_certificates.issue(cluster, cluster.users[caller.user], request.csr, self._clock.now())
             tx.update(cluster)
             return RenewCertificateResponse(certificate=chain, root=roots_of(cluster))

@@ -8,7 +8,7 @@ from flota.manager.operations.in_use import check_unused
 from flota.manager.operations.operation import Operation, check_version
 from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.errors import SpecError
+from flota.specs.errors import SpecError, did_you_mean
 from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.rules.backups import check_plan
 from flota.v1.backups_pb2 import BackupRepository, BackupTarget
@@ -22,7 +22,9 @@ _MAX_SERVER_KEYS = 64 << 10
 def find_target(tables: ReadTables, name: str) -> BackupTarget:
     """Raises NotFound."""
     if (target := tables.backup_targets.by_name(name)) is None:
-        raise NotFound(f"backup target {name} not found: an admin makes one with `flota backup target create`")
+        near = did_you_mean(name[:50], [one.name for one in tables.backup_targets])
+        advice = near or ": an admin makes one with `flota backup target create`"
+        raise NotFound(f"backup target {name} not found{advice}")
     return target
 
 

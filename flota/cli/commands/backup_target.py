@@ -79,10 +79,13 @@ async def create(session: Session, /, name: str, **flags: Any) -> None:
 @talks
 async def update(session: Session, /, name: str, **flags: Any) -> None:
     """Change a target. Existing backups keep the password that they were made with."""
-    for stored in await _targets(session):
+    from flota.client.human import suggestion
+
+    targets = await _targets(session)
+    for stored in targets:
         if stored.name == name:
             return await _store(session, stored, **flags)
-    raise CommandFailed(f"backup target {name} not found")
+    raise CommandFailed(f"backup target {name} not found{suggestion(name, (one.name for one in targets))}")
 
 
 async def _store(

@@ -78,8 +78,7 @@ def add(words: tuple[str, ...], cert_path: Path | None, use: bool | None) -> Non
     if use is None:
         use = not contexts.names() and not os.path.exists(socket_path(DEFAULT_HOST))
     if scheme == SSH:
-        asyncio.run(_check_managers(new))
-        contexts.save(new)
+        contexts.save(new._replace(swarm=asyncio.run(_swarm_of(new))))
     elif invitation is not None:
         from flota.client.invitations import accept
 
@@ -109,8 +108,8 @@ async def _check_user(target: Target) -> None:
         await session.control.GetCluster(GetClusterRequest())
 
 
-async def _check_managers(new: Context) -> None:
-    """At least one answers, and all that do are of one swarm. One after the other, as ssh may ask the user."""
+async def _swarm_of(new: Context) -> str:
+    """The id of the one swarm of the managers that answer. Asks one after the other, as ssh may ask the user."""
     from flota.v1.types_pb2 import NodeRole
 
     swarms: dict[str, str] = {}
@@ -131,6 +130,7 @@ async def _check_managers(new: Context) -> None:
         fail_with(silent)
     for line in silent:
         warn(line)
+    return next(iter(swarms))
 
 
 @context.command("use", cls=Command, examples=["flota context use prod", "flota context use default"])
@@ -179,12 +179,15 @@ def ls(ctx: click.Context, form: str | None, quiet: bool) -> None:
 
 
 @context.command(cls=Command, examples=["flota context rm prod"])
+@click.option("-f", "--force", is_flag=True, help="Also the one in use; commands then go to this machine's daemon.")
 @click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=completion.contexts)
-def rm(names: tuple[str, ...]) -> None:
+def rm(names: tuple[str, ...], force: bool) -> None:
     """Remove contexts from this machine, with their keys."""
     failures = []
     for name in names:
         try:
+            if name == contexts.current() != contexts.DEFAULT and not force:
+                raise CommandFailed(f"context {name} is in use: use another one first, or give --force")
             contexts.remove(name)
         except ClientError as error:
             failures.append(str(error))

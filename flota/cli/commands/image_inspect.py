@@ -12,6 +12,7 @@ from flota.cli.inspection import inspect_each
 from flota.cli.options import inspect_format_option
 from flota.cli.session import Session, talks
 from flota.client.errors import Missing
+from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import InspectImageResponse
@@ -38,7 +39,8 @@ async def _find(session: Session, reference: str) -> InspectImageResponse:
         return await session.agent.InspectImage(InspectImageRequest(reference=reference))
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.NOT_FOUND:
-            raise Missing(f"no such image: {reference}") from None
+            near = await suggestion_from(session, reference, "image")
+            raise Missing(f"no such image: {reference}{near}") from None
         raise
 
 

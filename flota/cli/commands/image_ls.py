@@ -17,6 +17,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.cli.volume_options import node_option
 from flota.client import lookup
+from flota.client.names import suggestion_from
 
 if TYPE_CHECKING:
     from flota.v1.local_pb2 import Image
@@ -151,7 +152,8 @@ async def rm(session: Session, images: tuple[str, ...], force: bool) -> None:
             answer = await session.agent.RemoveImage(RemoveImageRequest(reference=reference, force=force))
         except grpc.aio.AioRpcError as error:
             if error.code() == grpc.StatusCode.NOT_FOUND:
-                raise CommandFailed(f"no such image: {reference}") from None
+                near = await suggestion_from(session, reference, "image")
+                raise CommandFailed(f"no such image: {reference}{near}") from None
             raise
         return "\n".join(
             [*(f"Untagged: {each}" for each in answer.untagged), *(f"Deleted: {each}" for each in answer.deleted)]

@@ -20,23 +20,22 @@ from flota.client.errors import Missing
 @talks
 async def logs(session: Session, /, name: str, **flags: Any) -> None:
     """Show the logs of a service, a stack or a task, in order of time."""
-    from flota.client.names import suggestion_from
+    from flota.client.names import names_of, suggestion_from
     from flota.client.stacks.inventory import services_of
     from flota.v1.objects_pb2 import Task
 
+    # A stack's name outranks the beginning of an id, but not a service's name.
+    services = await services_of(session, name) if name else []
+    if services and name not in await names_of(session, "service"):
+        largest = max(service.spec.replicated.replicas for service in services)
+        await show_logs(session, service_ids=[service.id for service in services], largest=largest, stack=name, **flags)
+        return
     try:
         found = await lookup.task_or_service(session, name)
     except Missing:
-        found = None
-    # A stack's name outranks the beginning of an id, but not a service's name.
-    is_named = found is not None and not isinstance(found, Task) and found.spec.annotations.name == name
-    if name and not is_named and (services := await services_of(session, name)):
-        largest = max(service.spec.replicated.replicas for service in services)
-        await show_logs(session, service_ids=[service.id for service in services], largest=largest, stack=name, **flags)
-    elif found is None:
         near = await suggestion_from(session, name, "service", "stack")
-        raise Missing(f"no such service, stack or task: {name}{near}")
-    elif isinstance(found, Task):
+        raise Missing(f"no such service, stack or task: {name}{near}") from None
+    if isinstance(found, Task):
         await show_logs(session, task_ids=[found.id], largest=found.slot, **flags)
     else:
         await show_logs(session, service_ids=[found.id], largest=found.spec.replicated.replicas, **flags)

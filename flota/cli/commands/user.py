@@ -102,7 +102,7 @@ def user() -> None:
 )
 @click.option("--browser", is_flag=True, help="Also browser.p12, to import into a browser, and its password.")
 @click.option("--ci", is_flag=True, help="Print one value for the secret variable FLOTA_CREDENTIALS; write no files.")
-@click.option("--expires", metavar="DURATION", help="Life of the certificate (as of nodes; with --ci a year).")
+@click.option("--expires", metavar="DURATION", help="The certificate ends then, and is not renewed (--ci: a year).")
 @manager_option
 @click.argument("name")
 @click.argument("directory", metavar="[DIR]", required=False, type=click.Path(file_okay=False, path_type=Path))

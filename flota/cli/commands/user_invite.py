@@ -96,5 +96,7 @@ async def update(
     request = UpdateUserRequest(name=name, role=_role(role), all_stacks=all_stacks, stacks=stacks)
     request.add_stacks.extend(stack_add)
     request.remove_stacks.extend(stack_rm)
-    await session.users.UpdateUser(request)
+    user = (await session.users.UpdateUser(request)).user
     click.echo(name)
+    if user.role == _role("operator") and not (user.stacks or all_stacks):
+        session.warn(f"{name} may change all stacks; --stack limits that")

@@ -110,7 +110,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 fail_with([*failures, *failed])
             session = await stack.enter_async_context(connect(remembering.address(first.machine.destination)))
         if context:
-            remembering.begin(context, first.machine.destination)
+            remembering.begin(context, first.machine.destination, (await session.info()).cluster_id)
             first.say(f"commands go there from now on (context {context})")
         joining = _Joining(session, wanted, context or remembering.name_in_use(session))
         fail_with([*failures, *await _each(ready, joining.join)])

@@ -37,10 +37,13 @@ def name_for(given: str, hostname: str, destinations: Sequence[str], is_begun: b
     return name
 
 
-def begin(name: str, destination: str) -> None:
-    """Make the context if it is new, and use it."""
-    if name not in contexts.names():
-        contexts.save(contexts.Context(name, (address(destination),)))
+def begin(name: str, destination: str, swarm: str) -> None:
+    """Make the context if it is new, or was that of another swarm, and use it."""
+    former = contexts.load(name) if name in contexts.names() else None
+    if former is None or former.swarm not in ("", swarm):
+        contexts.save(contexts.Context(name, (address(destination),), swarm=swarm))
+        if former is not None:
+            warn(f"the context {name} was that of swarm {former.swarm}, at {former.address}")
     contexts.use(name)
     for variable in ("FLOTA_HOST", "FLOTA_CONTEXT", "FLOTA_CREDENTIALS"):
         if os.environ.get(variable):

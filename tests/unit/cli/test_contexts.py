@@ -1,5 +1,6 @@
 """From another machine: a manager's real port with TLS, on loopback, beside the daemon's socket."""
 
+import asyncio
 import datetime
 import socket
 import subprocess
@@ -12,6 +13,9 @@ from pathlib import Path
 import pytest
 
 from flota.client import contexts, credentials
+from flota.client.errors import Refused
+from flota.client.session import connect
+from flota.client.targets import target_of
 from flota.manager.access.trust import ClusterTrust
 from flota.manager.access.users import Users
 from flota.manager.ca import rotation
@@ -22,6 +26,7 @@ from flota.rpc.servers import node_server
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole, TaskState
+from flota.v1.users_pb2 import RenewCertificateRequest
 from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
@@ -115,13 +120,12 @@ def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota
     assert flota("context", "ls", "--format", "{{.Name}} {{.Current}}").lines == ["default false", "prod true"]
     assert flota("whoami", "--format", "{{.User}} {{.Context}}").lines == ["ann prod"]
     assert flota("context", "use", "prdo").err == "flota: no such context: prdo; did you mean 'prod'?\n"
-    assert flota("context", "rm", "prod").status == 0
+    assert "context prod is in use" in flota("context", "rm", "prod").err
+    assert flota("context", "rm", "--force", "prod").status == 0
     assert contexts.current() == "default"
 
 
 def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Port) -> None:
-    import asyncio
-
     import grpc
 
     from flota.client.invitations import Invitation
@@ -148,6 +152,7 @@ def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Po
 
 def test_rights_change_with_the_same_certificate(flota: Flota, port: Port) -> None:
     joined(flota, port)
+    assert "may change all stacks already" in flota("user", "update", "ann", "--stack-add", "shop").err
     assert flota("user", "update", "ann", "--stack", "shop").status == 0
     assert flota("user", "update", "ann", "--stack-add", "blog").status == 0
     assert role_of(flota, "ann") == "ann operator [blog shop]"
@@ -156,6 +161,7 @@ def test_rights_change_with_the_same_certificate(flota: Flota, port: Port) -> No
     assert "exists with other rights" in flota("user", "invite", "ann", "--role", "admin").err
     assert flota("user", "update", "ann", "--role", "viewer").status == 0
     assert role_of(flota, "ann") == "ann viewer []"
+    assert "ann may change all stacks" in flota("user", "update", "ann", "--role", "operator").err
     flota("user", "rm", "ann")
     invited(flota, port)
     assert "user ann was removed" in role_of(flota, "ann")
@@ -176,6 +182,35 @@ def test_a_certificate_is_renewed_in_use_but_not_after_its_end(flota: Flota, por
     assert port.cluster.users["ann"].serial == serial, "schedules and webhooks stay the user's"
     file.write_bytes(port.sign(port.cluster.root_ca, csr, "ann", 90 * DAY, now() - 91 * DAY))
     assert "flota: your certificate ended " in role_of(flota, "ann")
+
+
+def test_a_failing_command_renews_too_and_files_keep_their_mode(flota: Flota, port: Port) -> None:
+    file = joined(flota, port) / "cert.pem"
+    file.chmod(0o640)
+    before = file.read_bytes()
+    port.rotate()
+    assert flota("-c", "ann", "service", "ls", "--filter", "wrong=1").status == 125
+    assert file.read_bytes() != before
+    assert file.stat().st_mode & 0o777 == 0o640
+
+
+def test_a_chosen_end_is_not_renewed_away(flota: Flota, port: Port, tmp_path: Path) -> None:
+    flota("user", "create", "guest", str(tmp_path / "guest"), "--role", "viewer", "--expires", "3h")
+    flota("context", "add", "guest", "--cert-path", str(tmp_path / "guest"), f"tcp://{port.address}")
+    place = contexts.load("guest").directory
+    csr = request_for((place / "key.pem").read_bytes())
+    (place / "cert.pem").write_bytes(old := port.sign(port.cluster.root_ca, csr, "guest", DAY / 8, now() - DAY / 12))
+    done = flota("-c", "guest", "service", "ls")
+    assert (done.status, "UTC: replace it" in done.err, (place / "cert.pem").read_bytes()) == (0, True, old)
+
+    async def renew():
+        async with connect(target_of(context="guest")) as session:
+            await session.users.RenewCertificate(RenewCertificateRequest(csr=csr))
+
+    with pytest.raises(Refused, match="fixed end"):
+        asyncio.run(renew())
+    assert flota("context", "add", "again", invited(flota, port, "guest", "--expires", "1h")).status == 0
+    asyncio.run(renew())
 
 
 def test_users_outlast_rotations_but_the_former_root_certifies_nobody(flota: Flota, port: Port, tmp_path: Path) -> None:
@@ -295,6 +330,16 @@ def test_logs_takes_a_service_a_stack_or_a_task(swarm: Daemon, flota: Flota) -> 
     assert [flota("logs", name).status for name in ("shop_web", "shop", "shop_web.1")] == [0, 0, 0]
     asked = [(len(one.selector.service_ids), list(one.selector.task_ids)) for one in swarm.logs.requests]
     assert asked == [(1, []), (2, []), (0, [task.id])]
+
+
+def test_a_stack_is_found_although_ids_begin_with_its_name(swarm: Daemon, flota: Flota) -> None:
+    flota("service", "create", "-d", "--name", "a_web", "--label", "com.docker.stack.namespace=a", "busybox")
+    for letter in "bc":
+        task = deepcopy(swarm.run(swarm.cluster.add_task("a_web", 1, "m1")))
+        task.id = "a" + letter * 24
+        task.ClearField("meta")
+        swarm.run(swarm.cluster.store.update(lambda tx, task=task: tx.create(task)))
+    assert flota("logs", "a").status == 0
 
 
 def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota) -> None:
