@@ -62,6 +62,7 @@ class User(_message.Message):
     INVITATION_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     RENEWED_AT_FIELD_NUMBER: _builtins.int
+    FIXED_END_FIELD_NUMBER: _builtins.int
     SUBJECT_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
@@ -70,6 +71,8 @@ class User(_message.Message):
     """Hexadecimal; tells this user from an earlier one of the same name, and never changes. It is the serial number of the
     first certificate, or random; later certificates have it as serialNumber in their subject.
     """
+    fixed_end: _builtins.bool
+    """The user was created with a life of the certificate, which renewal must not prolong. An invitation lifts this."""
     subject: _builtins.str
     """Of a user of single sign-on, who has no certificate: the issuer, a space, and the provider's id of the user."""
     @_builtins.property
@@ -110,12 +113,13 @@ class User(_message.Message):
         invitation: Global___Invitation | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         renewed_at: _timestamp_pb2.Timestamp | None = ...,
+        fixed_end: _builtins.bool = ...,
         subject: _builtins.str = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "invitation", b"invitation", "renewed_at", b"renewed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "fixed_end", b"fixed_end", "groups", b"groups", "invitation", b"invitation", "keys", b"keys", "name", b"name", "renewed_at", b"renewed_at", "role", b"role", "serial", b"serial", "stacks", b"stacks", "subject", b"subject"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -196,7 +200,7 @@ class CreateUserRequest(_message.Message):
 
     @_builtins.property
     def life(self) -> _duration_pb2.Duration:
-        """Of the certificate; unset = as that of nodes."""
+        """Of the certificate, which is not renewed then; unset = as that of nodes."""
 
     def __init__(
         self,
