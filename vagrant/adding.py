@@ -9,10 +9,10 @@ from machines import IMAGE, NODES, SERVICE, Machine, Machines, Typing, asked
 COMMANDS = 3
 CONTAINERS = ("sh", "-c", "pgrep -x busybox | sort | xargs")
 PINNED = "flota service create --quiet --name pinned --constraint node.hostname==w1 --init busybox:latest sleep 1000000"
-# Files, mounts, devices, firewall rules and processes of flota; the brackets keep this line from finding itself.
+# Files, mounts, devices, firewall rules and processes of flota. /var/lib/flota itself is a mount of these machines.
 LEFT = (
-    "{ ls -d /var/lib/* /usr/lib/* /usr/bin/*; cat /proc/mounts; ip -br link; nft list tables; ps -eo args; }"
-    " | grep -E '[/ ]f[l]ota([/ _-]|$)|^f[l]-|c[o]nmon'; true"
+    "{ ls -d /var/lib/flota/* /run/flota /usr/lib/flota /usr/bin/flota 2>/dev/null; grep /flota/ /proc/mounts;"
+    " ip -br link | grep ^fl-; nft list tables; pgrep -l 'conmon|flota|wireguard'; }; true"
 )
 
 
@@ -91,7 +91,7 @@ def add(typed: Typing, machines: Machines) -> None:
     w1 = with_user(worker, key)
     worker.inside("hostname", "m2")
     expect(ann(f"! flota node add {w1}"), "the swarm has a node m2 already", "no machine was changed")
-    worker.inside("sh", "-c", "hostname w1 && test ! -e /var/lib/flota")
+    worker.inside("sh", "-c", "hostname w1 && test ! -e /var/lib/flota/upgrade")
     expect(ann(f"flota node add {w1}"), f"copying flota {NEXT}", "w1 is a worker, and Ready")
 
     typed.say("\n# It goes again, and so does the first manager; a volume's data stays.")

@@ -8,6 +8,7 @@ if dpkg-query --show flota >/dev/null 2>&1; then
   DEBIAN_FRONTEND=noninteractive apt-get purge -qy -o DPkg::Lock::Timeout=300 flota >"$log" 2>&1 \
     || fail "apt failed: $(grep -m 1 '^E: ' "$log") (all of it: $log)"
 fi
+grep -q " /run/flota[ /]" /proc/self/mounts || rm -rf --one-file-system /run/flota
 [ -d "$state" ] || exit 0
 # rm would go into a mount, and delete somebody else's files.
 mounted=$(grep -o " $(realpath "$state")/[^ ]*" /proc/self/mounts | grep -v "^ $(realpath "$state")/volumes\(/\|$\)" | head -n 1)
