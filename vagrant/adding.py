@@ -12,7 +12,7 @@ PINNED = "flota service create --quiet --name pinned --constraint node.hostname=
 # Files, mounts, devices, firewall rules and processes of flota. /var/lib/flota itself is a mount of these machines.
 LEFT = (
     "{ ls -d /var/lib/flota/* /run/flota /usr/lib/flota /usr/bin/flota 2>/dev/null; grep /flota/ /proc/mounts;"
-    " ip -br link | grep ^fl-; nft list tables; pgrep -l 'conmon|flota|wireguard'; }; true"
+    " ip -br link | grep ^fl-; nft list tables; ps -eo comm | grep -E 'conmon|flota|wireguard'; }; true"
 )
 
 

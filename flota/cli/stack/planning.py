@@ -82,7 +82,17 @@ def _change(change: Change) -> str:
         return click.style(f"+ {change.key}: {_short(change.new or '')}", fg="green")
     if change.new is None:
         return click.style(f"- {change.key}: {_short(change.old)}", fg="red")
-    return f"{click.style(f'~ {change.key}:', fg='yellow')} {_short(change.old)} → {_short(change.new)}"
+    old, new = map(_short, _near_difference(change.old, change.new))
+    return f"{click.style(f'~ {change.key}:', fg='yellow')} {old} → {new}"
+
+
+def _near_difference(old: str, new: str) -> tuple[str, str]:
+    """Two texts without a common beginning that would hide their difference when they are shortened."""
+    if _short(old) != _short(new):
+        return old, new
+    same = next((n for n, (a, b) in enumerate(zip(old, new, strict=False)) if a != b), min(len(old), len(new)))
+    start = same - _LONGEST // 5
+    return (f"…{old[start:]}", f"…{new[start:]}") if start > 0 else (old, new)
 
 
 def _short(text: str) -> str:
