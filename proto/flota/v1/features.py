@@ -8,25 +8,16 @@
 |   | that reserve all of a node's generic resources of a kind; ports that are published on one interface;
 |   | images without a registry that services call by their ids; networks in the nodes' LAN (macvlan, ipvlan);
 |   | further subnets of networks that are full |
-| 4 | deadlines of updates; updates that a user paused; tasks on standby; `lost_after` of services and of the swarm;
-|   | stacks, their revisions and runs; routers of labels, single sign-on and further options of routes; trusted
-|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss`;
-|   | registry mirrors and insecure registries of the swarm |
-|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
-|   | schedules of jobs and their runs; notifiers |
-|   | copies of volumes and leases of their writers |
-|   | registry mirrors and insecure registries of the swarm |
-|   | proxies; ACME's external account binding, profiles and retries of hosts; homes of volumes and `on-loss` |
-|   | backup targets, and plans of backups |
-|   | invitations of users, and their renewed certificates |
-|   | moves of volumes
-|   | other address pools, and renumbered networks
-|   | whether tunnels between nodes are required
-|   | the dashboard's route, single sign-on and sessions |
-|   | which nodes have fetched the images of an update; images that only one node has
-|   | how Docker's clients gave a service, their updates without a change, and Raft's ticks
-|   | release commands, canaries and autoscaling |
-|   | release commands, canaries and autoscaling; stacks that follow a repository, services that follow an image |
+| 4 | services: deadlines and pauses of updates, tasks on standby, `lost_after`, schedules and runs, release commands,
+|   | canaries, autoscaling, following an image, how Docker's clients gave a spec and their updates without a change;
+|   | stacks: their revisions and runs, following a repository;
+|   | the front door: routers of labels, single sign-on, further options of routes, trusted proxies, ACME's external
+|   | account binding, profiles and retries of hosts;
+|   | volumes: homes, `on-loss`, moves, copies, leases, targets and plans of backups;
+|   | images: mirrors and insecure registries, which nodes have fetched an update's, those that only one node has;
+|   | networks: other address pools, renumbered networks, whether tunnels between nodes are required;
+|   | users: invitations, renewed certificates, the dashboard's route, single sign-on and sessions;
+|   | notifiers; Raft's ticks |
 """
 
 LEVEL = 4
