@@ -139,7 +139,7 @@ class Network:
             lambda: filter(None, map(self._model.networks.get, self._wanted.in_use())),
             lambda: self._reconciler.touch(self._wanted.in_use()),
         )
-        self.wan = Wan(self._model, self._underlay, self._kernel, self._follow_underlay)
+        self.wan = Wan(self._model, self._underlay, self._kernel, self._follow_underlay, self._repair.check_now)
         await self.wan.start(self._run_directory, self.encryption.implementation)
         self._tunnelling = asyncio.create_task(lasting(self.wan.run, "tunnels between nodes"))
         self._awaiting = asyncio.create_task(lasting(self._await_interface, "the interface with the node's address"))
@@ -158,6 +158,8 @@ class Network:
         for server in self._servers.values():
             await server.close()
         self._servers.clear()
+        if not self._wanted.in_use():
+            await self.wan.release()
         await self._kernel.call(self._segments.release)
         self._kernel.stop()
         self._threads.stop()

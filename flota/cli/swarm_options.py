@@ -142,7 +142,7 @@ def cluster_options(function: F) -> F:
         click.option(
             "--node-tunnels",
             metavar="required|optional|off",
-            help="WireGuard between nodes that are not in one private network (required).",
+            help="WireGuard between nodes that are not in one private network (required; upgraded swarms: off).",
         ),
         click.option(
             "--volume-on-loss",

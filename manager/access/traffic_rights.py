@@ -18,6 +18,7 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import InvalidArgument
 from flota.specs.dashboard import host_of
 from flota.specs.words import word
+from flota.v1.node_reach import TUNNEL_PORT, has_tunnels, is_inside
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Annotations, PortConfig
 
@@ -32,6 +33,7 @@ NODE_PORTS: dict[_Port, str] = {
     **dict.fromkeys(((_TCP, number) for number in range(7954, 7962)), "volumes between nodes"),
     **dict.fromkeys(((_TCP, 9323), (_TCP, 9324)), "flota's metrics"),
     **dict.fromkeys(((_UDP, 51820), (_UDP, 51821)), "encrypted networks"),
+    (_UDP, TUNNEL_PORT): "tunnels between nodes",
 }
 _FRONT_DOOR_PORTS = ((_TCP, 80), (_TCP, 443), (_UDP, 443))
 # What the DNS names of tasks add to the name of their service: tasks.web, web.3, web.3.ID.
@@ -44,6 +46,10 @@ def _vital_ports(tx: Transaction, manager_addresses: Iterable[str]) -> dict[_Por
     ports |= {(_TCP, cluster.spec.dashboard.port): "the dashboard" for cluster in tx.clusters if host_of(cluster)}
     numbers = (address.rpartition(":")[2] for address in manager_addresses)
     return ports | {(_TCP, int(number)): "the managers" for number in numbers if number.isdigit()}
+
+
+def _uses_tunnels(tx: Transaction) -> bool:
+    return any(has_tunnels(one.spec.node_tunnels) for one in tx.clusters) and not all(map(is_inside, tx.nodes))
 
 
 def _new_ports(spec: ServiceSpec, before: ServiceSpec | None) -> list[PortConfig]:
@@ -64,7 +70,8 @@ def check_cluster_stays_reachable(
     """Only admins publish a vital port, and not on all addresses. Raises InvalidArgument, PermissionDenied."""
     vital = _vital_ports(tx, manager_addresses)
     for port in _new_ports(spec, before):
-        if not (purpose := vital.get((port.protocol, port.published_port))):
+        key = port.protocol, port.published_port
+        if not (purpose := NODE_PORTS[key] if key == (_UDP, TUNNEL_PORT) and _uses_tunnels(tx) else vital.get(key)):
             continue
         if not is_admin(caller):
             raise needs_role(caller, f"port {_shown(port)}, which is for {purpose},")

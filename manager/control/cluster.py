@@ -16,6 +16,7 @@ from flota.manager.operations.registries import check_policy_known
 from flota.manager.operations.rules import check_cluster_spec
 from flota.manager.operations.signatures import check_required
 from flota.manager.operations.subnets import change_subnets
+from flota.manager.operations.tunnels import check_tunnels
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
@@ -76,8 +77,7 @@ class ClusterCalls(ControlBase):
                     tx.check_level("--lost-after", 4)
                 if request.spec.volume_on_loss:
                     tx.check_level("--volume-on-loss", 4)
-                if request.spec.node_tunnels:
-                    tx.check_level("--node-tunnels", 4)
+                check_tunnels(tx, request.spec.node_tunnels, stored.spec.node_tunnels)
                 if request.spec.volume_move_rate:
                     tx.check_level("--volume-move-bwlimit", 4)
                 if request.spec.raft.election_tick or request.spec.raft.heartbeat_tick:

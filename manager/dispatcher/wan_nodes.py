@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 
 from flota.manager.dispatcher.front_doors import Key
 from flota.v1.dispatcher_pb2 import AssignmentChange, WanNode
-from flota.v1.node_reach import data_path_of, is_hidden, is_inside, open_address_of, tunnel_address_of
+from flota.v1.node_reach import data_path_of, has_tunnels, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 
@@ -23,7 +23,7 @@ def vtep_of(node: Node, policy: NodeTunnels.ValueType) -> str:
 
 
 def _takes_part(node: Node, policy: NodeTunnels.ValueType) -> bool:
-    return node.description.reach.HasField("key") and policy != NodeTunnels.NODE_TUNNELS_OFF
+    return node.description.reach.HasField("key") and has_tunnels(policy)
 
 
 class WanNodes:

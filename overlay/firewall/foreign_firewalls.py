@@ -8,27 +8,32 @@ the zone `trusted`.
 An administrator's rules in DOCKER-USER and of `ufw route` come first, and Docker's own rules decide about traffic to
 its containers. `repair` restores what a reload has removed.
 
+While the node has tunnels to other nodes, a second chain in INPUT lets in what comes through them for flota's own
+ports: rules for the other nodes' addresses do not match it, and a machine behind a router has no such rules at all.
+
 Blocking, for seconds if firewalld is busy: call it on a thread in the node's namespace that nothing else waits for.
 """
 
 import logging
 import re
+import socket
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from flota.overlay.errors import KernelRefused
-from flota.overlay.firewall.rules import UPLINK_PREFIX
+from flota.overlay.firewall.rules import TRANSFER_PORTS, UPLINK_PREFIX, WAN_PREFIX
 from flota.overlay.kernel import libnftables
+from flota.overlay.wireguard.keys import PORTS
 
 log = logging.getLogger(__name__)
 
 CHAIN = "FLOTA-FORWARD"
-_JUMP = f"-A FORWARD -j {CHAIN}"
+_INPUT_CHAIN = "FLOTA-INPUT"
 # Where administrators have their say: ours comes after it.
-_THEIRS = ("-A FORWARD -j DOCKER-USER", "-A FORWARD -j ufw-before-forward", "-A FORWARD -j ufw6-before-forward")
+_THEIRS = ("DOCKER-USER", "ufw-before-forward", "ufw6-before-forward", "ufw-before-input", "ufw6-before-input")
 # What leads to containers of Docker is for its own chain to judge.
 _GUARDED = re.compile(r"^-A .*(?<!!) -o (\S+) .*-j DOCKER$", re.MULTILINE)
 _LIMIT = 20.0
@@ -57,26 +62,51 @@ def rules_to_add(listing: str) -> str:
     """Commands for iptables-restore that let networks' packets through, as `iptables -S` shows the filter table; "" if
     no firewall blocks them, or the exception exists. Pure.
     """
-    lines = listing.splitlines()
-    forward = [line for line in lines if line.startswith("-A FORWARD ")]
-    others = [line for line in forward if line != _JUMP]
-    wanted = _rules(listing)
-    if "-P FORWARD ACCEPT" in lines and not others:
-        return ""
-    before = max((others.index(line) + 1 for line in _THEIRS if line in others), default=0)
-    is_after = forward.count(_JUMP) == 1 and forward.index(_JUMP) >= before
-    if is_after and [line for line in lines if line.startswith(f"-A {CHAIN} ")] == wanted:
-        return ""
-    gone = [f"-D FORWARD -j {CHAIN}"] * forward.count(_JUMP)
-    return _restored([f":{CHAIN} - [0:0]", *gone, *wanted, f"-I FORWARD {before + 1} -j {CHAIN}"])
+    return _to_add(listing, "FORWARD", CHAIN, _rules(listing))
 
 
 def rules_to_remove(listing: str) -> str:
     """Commands that remove our exceptions; "" if there are none. Pure."""
-    lines = listing.splitlines()
-    if f"-N {CHAIN}" not in lines:
+    return _to_remove(listing, "FORWARD", CHAIN) + _to_remove(listing, "INPUT", _INPUT_CHAIN)
+
+
+def tunnel_rules(listing: str, vxlan_port: int) -> str:
+    """Commands that let in what comes through tunnels between nodes; without a port those that undo it. Pure."""
+    if not vxlan_port:
+        return _to_remove(listing, "INPUT", _INPUT_CHAIN)
+    ports = (("udp", str(vxlan_port)), ("udp", f"{PORTS[0]}:{PORTS[1]}"), ("tcp", TRANSFER_PORTS.replace("-", ":")))
+    wanted = [
+        f"-A {_INPUT_CHAIN} -i {WAN_PREFIX}+ -p {kind} -m {kind} --dport {span} -j ACCEPT" for kind, span in ports
+    ]
+    return _to_add(listing, "INPUT", _INPUT_CHAIN, wanted)
+
+
+def has_tunnels() -> bool:
+    """Whether the calling thread's namespace has a device for tunnels between nodes."""
+    return any(name.startswith(WAN_PREFIX) for _, name in socket.if_nameindex())
+
+
+def _to_add(listing: str, hook: str, chain: str, wanted: list[str]) -> str:
+    lines, jump = listing.splitlines(), f"-A {hook} -j {chain}"
+    there = [line for line in lines if line.startswith(f"-A {hook} ")]
+    others = [line for line in there if line != jump]
+    if f"-P {hook} ACCEPT" in lines and not others:
         return ""
-    return _restored([f":{CHAIN} - [0:0]", *[f"-D FORWARD -j {CHAIN}"] * lines.count(_JUMP), f"-X {CHAIN}"])
+    theirs = (f"-A {hook} -j {name}" for name in _THEIRS)
+    before = max((others.index(line) + 1 for line in theirs if line in others), default=0)
+    is_after = there.count(jump) == 1 and there.index(jump) >= before
+    if is_after and [line for line in lines if line.startswith(f"-A {chain} ")] == wanted:
+        return ""
+    gone = [f"-D {hook} -j {chain}"] * there.count(jump)
+    return _restored([f":{chain} - [0:0]", *gone, *wanted, f"-I {hook} {before + 1} -j {chain}"])
+
+
+def _to_remove(listing: str, hook: str, chain: str) -> str:
+    lines = listing.splitlines()
+    if f"-N {chain}" not in lines:
+        return ""
+    gone = [f"-D {hook} -j {chain}"] * lines.count(f"-A {hook} -j {chain}")
+    return _restored([f":{chain} - [0:0]", *gone, f"-X {chain}"])
 
 
 def _rules(listing: str) -> list[str]:
@@ -96,7 +126,8 @@ def _restored(lines: list[str]) -> str:
 class FirewallExceptions:
     """Owned by the node's NodeNamespace. May be called from several threads."""
 
-    def __init__(self) -> None:
+    def __init__(self, vxlan_port: Callable[[], int]) -> None:
+        self._vxlan_port = vxlan_port
         # Whether there are networks that need it.
         self.is_wanted = False
         self._lock = threading.Lock()
@@ -111,7 +142,7 @@ class FirewallExceptions:
 
     def _repair(self) -> None:
         for place, listing in _listings():
-            self._restore(place, rules_to_add(listing))
+            self._add(place, listing)
         if (there := _firewalld()) is not None and UPLINK_PREFIX not in there:
             self._change_firewalld("add")
 
@@ -119,7 +150,11 @@ class FirewallExceptions:
         """The same for the legacy tables, for whose changes the kernel sends no notification."""
         with self._lock:
             for place, listing in _listings(legacy=True) if self.is_wanted else ():
-                self._restore(place, rules_to_add(listing))
+                self._add(place, listing)
+
+    def _add(self, place: Tables, listing: str) -> None:
+        self._restore(place, rules_to_add(listing))
+        self._restore(place, tunnel_rules(listing, self._vxlan_port() if has_tunnels() else 0))
 
     def end(self) -> None:
         """Take it away."""

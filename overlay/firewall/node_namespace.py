@@ -13,7 +13,7 @@ from pathlib import Path
 
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall import rules as firewall
-from flota.overlay.firewall.foreign_firewalls import FirewallExceptions
+from flota.overlay.firewall.foreign_firewalls import FirewallExceptions, has_tunnels
 from flota.overlay.firewall.router import Router
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
@@ -30,7 +30,7 @@ class NodeNamespace:
         self.is_ready = False
         self._underlay = underlay
         self._router = Router(run_directory)
-        self.firewall_exceptions = FirewallExceptions()
+        self.firewall_exceptions = FirewallExceptions(lambda: underlay.port)
         # VXLAN identifiers of networks here, and the endpoints that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
         # Our rules as the kernel lists them.
@@ -50,7 +50,10 @@ class NodeNamespace:
         self._router.forward(6)
 
     def remove(self) -> None:
-        """Remove all of it; idempotent. Raises KernelRefused."""
+        """Remove all of it, unless the node has tunnels to other nodes; idempotent. Raises KernelRefused."""
+        if has_tunnels():
+            # The rules close the node's ports to them, and a relay forwards.
+            return
         self.is_ready = False
         libnftables.load(firewall.remove_table())
         if self._underlay.has_ipv6:

@@ -17,7 +17,7 @@ UPLINK_PREFIX = "fl-"
 # The device of tunnels between nodes: named like an uplink, so that other firewalls have the same exceptions for it.
 WAN_PREFIX = "fl-wg_"
 # TCP ports at which nodes give each other images and volumes.
-_TRANSFER_PORTS = "7946-7961"
+TRANSFER_PORTS = "7946-7961"
 GATE = "flota-gate"
 _MAP = re.compile(r"^\tmap (\w+) \{.*?^\t\}", re.MULTILINE | re.DOTALL)
 
@@ -35,13 +35,14 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
 
     The tunnels between nodes carry networks, images and volumes, and open no other port of the node. `listening` is
     the address at which the node serves the last two, if not at all of its addresses. What is meant for the tunnels
-    never leaves by another way. VXLAN is masqueraded into them, which spoils its UDP checksum while the inner one is
-    left to a device: the receiver clears it, as WireGuard vouches for the packet. (IPv6 must have one: wan/links.py.)
+    never leaves by another way, and VXLAN with their addresses comes in by no other. VXLAN is masqueraded into them,
+    which spoils its UDP checksum while the inner one is left to a device: the receiver clears it, as WireGuard vouches
+    for the packet. (IPv6 must have one: wan/links.py.)
     """
     wan = f'"{WAN_PREFIX}*"'
     family = "ip6" if ":" in listening else "ip"
     to_servers = (
-        f"iifname {wan} tcp dport {_TRANSFER_PORTS} fib daddr type local dnat {family} to {listening}"
+        f"iifname {wan} tcp dport {TRANSFER_PORTS} fib daddr type local dnat {family} to {listening}"
         if listening
         else ""
     )
@@ -75,7 +76,7 @@ flush chain inet flota postrouting
 table inet flota {{
     chain from_wan {{
         {tunnelled} accept
-        tcp dport {_TRANSFER_PORTS} accept
+        tcp dport {TRANSFER_PORTS} accept
         meta l4proto {{ icmp, icmpv6 }} accept
         ct state established,related accept
         drop
@@ -89,6 +90,8 @@ table inet flota {{
     }}
     chain input {{
         iifname {wan} goto from_wan
+        ip saddr {TUNNEL_RANGES[4]} udp dport {port} drop
+        ip6 saddr {TUNNEL_RANGES[6]} udp dport {port} drop
         meta nfproto ipv4 udp dport {port} @th,96,24 @identifiers ip saddr != @peers drop
         meta nfproto ipv6 udp dport {port} @th,96,24 @identifiers ip6 saddr != @peers6 drop
     }}

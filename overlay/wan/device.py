@@ -59,8 +59,8 @@ class WanDevice:
         """For other nodes."""
         return TunnelKey(public_key=self._keys.newest.public, generation=1, port=TUNNEL_PORT)
 
-    def require(self, node_id: str, version: int, mtu: int) -> None:
-        """Have the device, with the node's addresses; restores what other programs took away."""
+    def require(self, node_id: str, version: int, mtu: int) -> bool:
+        """Have the device, with the node's addresses; restores what other programs took away. Whether it is new."""
         with RouteSocket() as node:
             if (index := node.link(self.name)) is None:
                 self._programs.end(self.name)
@@ -70,7 +70,7 @@ class WanDevice:
                 else:
                     self._programs.start(self.name)
                 index = node.link(self.name) or 0
-            if self._made != (index, node_id, version, mtu):
+            if is_new := self._made != (index, node_id, version, mtu):
                 self._set_up(version)
                 node.send([link_mtu(index, max(mtu, SMALLEST_MTU_IPV6) if version == 6 else mtu)])
                 self._made = index, node_id, version, mtu
@@ -84,6 +84,7 @@ class WanDevice:
                     node.send([address_on(index, f"{own}/{128 if ':' in own else 32}", self.name)])
                 node.send([prefix_route(index, prefix, own)])
         self._programs.enlarge_buffers()
+        return is_new
 
     def _set_up(self, version: int) -> None:
         # A relay sends packets out of the device that they came in by.
@@ -134,9 +135,9 @@ def peers_in(dump: str, now: float) -> dict[bytes, Seen]:
     """Reads what `wg show DEVICE dump` prints. `now`: seconds since the epoch."""
     found = {}
     for line in dump.splitlines()[1:]:
-        key, _, _, allowed, handshake, received, *_ = line.split("\t")
+        key, _, endpoint, allowed, handshake, received, *_ = line.split("\t")
         age = now - int(handshake) if int(handshake) else math.inf
-        found[base64.b64decode(key)] = Seen(frozenset(allowed.split(",")), age, int(received))
+        found[base64.b64decode(key)] = Seen(frozenset(allowed.split(",")), age, int(received), endpoint)
     return found
 
 

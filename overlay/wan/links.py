@@ -29,6 +29,7 @@ class Seen:
     allowed: frozenset[str] = frozenset()
     handshake_age: float = math.inf
     received: int = 0
+    endpoint: str = ""
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,9 @@ class _Link:
     endpoints: tuple[str, ...] = ()
     tries: int = 0
     tried: float = -math.inf
+    # Where it was heard last, and whether it was heard at its private address before.
+    heard_at: str = ""
+    was_near: bool = False
 
 
 def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
@@ -106,7 +110,7 @@ class Links:
             link = self._links.setdefault(key, _Link(now))
             # Attempts at a handshake count as received, too.
             if one.received > link.received and one.handshake_age < SESSION_LIFE:
-                link.heard = now
+                link.heard, link.heard_at = now, one.endpoint
             link.received = one.received
 
     def settings(self, seen: Mapping[bytes, Seen], now: float) -> tuple[list[Setting], list[bytes]]:
@@ -180,6 +184,8 @@ class Links:
         is_news = bool(link.endpoints) and endpoints != link.endpoints and bool(peer.open_address)
         if endpoints != link.endpoints:
             link.endpoints, link.tries, link.tried = endpoints, 0, -math.inf
+        if len(endpoints) > 1 and link.heard == now and self._returns(peer, link):
+            return endpoints[0]
         if not endpoints or (self._is_heard(peer, now) and not (is_news and len(endpoints) == 1)):
             return ""
         # What was learned of a node behind a router is all there is to know.
@@ -189,3 +195,12 @@ class Links:
             return ""
         link.tries, link.tried = link.tries + 1, now
         return endpoints[(link.tries - 1) % len(endpoints)]
+
+    def _returns(self, peer: WanNode, link: _Link) -> bool:
+        """Whether to try a neighbour's private address once more: after an outage its public one may answer first.
+
+        Only one of the two does, so if that address is dead, the other's next packet restores the endpoint.
+        """
+        assert self.own is not None
+        was_near, link.was_near = link.was_near, link.heard_at == link.endpoints[0]
+        return was_near and not link.was_near and (not self.own.open_address or self.own.id < peer.id)

@@ -31,11 +31,19 @@ _ELSEWHERE = {4: "198.51.100.1", 6: "2001:db8:ffff::1"}
 
 
 class Wan:
-    """Owned by one Network, which runs it. `ways_changed` is called when networks have to follow `underlay`."""
+    """Owned by one Network, which runs it. `ways_changed` is called when networks have to follow `underlay`,
+    `device_changed` when the device was made or removed.
+    """
 
     def __init__(
-        self, model: Model, underlay: Underlay, kernel: KernelThread, ways_changed: Callable[[], None]
+        self,
+        model: Model,
+        underlay: Underlay,
+        kernel: KernelThread,
+        ways_changed: Callable[[], None],
+        device_changed: Callable[[], None],
     ) -> None:
+        self._device_changed = device_changed
         self._model = model
         self._underlay = underlay
         self._kernel = kernel
@@ -45,6 +53,8 @@ class Wan:
         self._links = Links()
         self._device: WanDevice | None = None
         self._unreached: list[str] = []
+        # The node's address with what the routing table said of it last: the local address, `leads_to_managers`.
+        self._routed = ("", "", False)
         self._wake = asyncio.Event()
         self._lock = asyncio.Lock()
         # Whether there may be a device: that of an earlier worker is not known yet.
@@ -63,11 +73,16 @@ class Wan:
         address = self._underlay.address
         local = source_toward(address) if self._underlay.is_translated else address
         hosts = [node_address(one.rpartition(":")[0].strip("[]")) for one in managers]
+        sources = {source_toward(host or _ELSEWHERE[version_of(address)]) for host in hosts}
+        # A link that is down for a moment takes its routes with it: the node has not moved.
+        if (local and any(sources)) or self._routed[0] != address:
+            self._routed = address, local, bool(local) and local in sources
+        _, local, leads_to_managers = self._routed
         return NodeReach(
             key=self._device.key if self._device is not None else None,
             local_address=local,
             translated=local != address,
-            leads_to_managers=any(source_toward(host or _ELSEWHERE[version_of(address)]) == local for host in hosts),
+            leads_to_managers=leads_to_managers,
             mtu=self._underlay.mtu,
             unreached=self._unreached,
         )
@@ -87,6 +102,13 @@ class Wan:
         await self._step()
         if self._device is not None:
             await self._kernel.call(self._device.renew_key)
+
+    async def release(self) -> None:
+        """The worker stops, and no network is in use: only a relay's tunnels are still needed."""
+        own = self._links.own
+        if self._device is not None and own is not None and not own.relay:
+            with suppress(OverlayError, OSError):
+                await self._kernel.call(self._device.remove)
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -116,13 +138,15 @@ class Wan:
                 await self._kernel.call(self._device.remove)
                 self._links.observe({}, time.monotonic())
                 self._is_up = False
+                self._device_changed()
         self._update_underlay()
         if (unreached := self._links.unreached(time.monotonic())) != self._unreached:
             self._unreached = unreached
             self.reach_changed()
 
     async def _tend(self, device: WanDevice, node_id: str, version: int) -> None:
-        await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu)
+        if await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu):
+            self._device_changed()
         seen = await self._kernel.call(device.peers)
         now = time.monotonic()
         self._links.observe(seen, now)

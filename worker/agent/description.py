@@ -49,6 +49,12 @@ class Description:
             self.refresh()
         return usage
 
+    def fresh(self) -> NodeDescription:
+        """For a new session: the machine's links and routes may have changed since the last heartbeat."""
+        if self._outdated():
+            self.refresh()
+        return self.current
+
     def refresh(self) -> None:
         """Describe the machine again, and wake those who wait for changes."""
         now = self._make()

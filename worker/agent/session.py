@@ -102,7 +102,7 @@ class Session:
 
     async def open(self, resume: str) -> None:
         """Open a session, or resume the session `resume`. Raises FlotaError."""
-        self._described = self._description.current
+        self._described = self._description.fresh()
         self._call = self._stub.Session(SessionRequest(description=self._described, session_id=resume))
         self._words = messages(self._call, SESSION_ENDED)
         try:

@@ -14,10 +14,13 @@ from typing import Any
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.machine import Machine
+from flota.v1.node_addresses import node_address
+from flota.v1.node_reach import TUNNEL_PORT, is_private
 
 _AREA = "firewall"
 _HARM = "published ports do not answer, tasks do not reach the world"
 _OUR_CHAIN = "FLOTA-FORWARD"
+_TUNNELS = "fl-wg_"
 _ENDS = {"drop", "reject"}
 # Tables managed by other programs, which have better commands than nft.
 _MANAGED = {("ip", "filter"), ("ip6", "filter"), ("inet", "firewalld"), ("ip", "firewalld"), ("ip6", "firewalld")}
@@ -52,15 +55,16 @@ def _forwarding(machine: Machine) -> Iterator[Finding]:
 
 
 def _by_hand(machine: Machine) -> Iterator[Finding]:
-    """Chains of nftables that drop forwarded packets and do not mention flota's interfaces."""
+    """Chains of nftables that drop forwarded packets, or those from tunnels, and do not mention flota's interfaces."""
     status, listing = machine.run(["nft", "-j", "list", "ruleset"])
     items: list[dict[str, Any]] = []
     if not status:
         with suppress(ValueError):
             items = json.loads(listing).get("nftables", [])
+    hooks = ("forward", "input") if _has_tunnels(machine) else ("forward",)
     for chain in (item["chain"] for item in items if "chain" in item):
         place = chain["family"], chain["table"]
-        if chain.get("hook") != "forward" or place in _MANAGED or chain["table"].startswith("flota"):
+        if chain.get("hook") not in hooks or place in _MANAGED or chain["table"].startswith("flota"):
             continue
         rules = [
             item["rule"]["expr"]
@@ -71,8 +75,16 @@ def _by_hand(machine: Machine) -> Iterator[Finding]:
         # A final unconditional drop or reject works like a drop policy.
         last = {key for part in rules[-1] for key in part} if rules else set()
         drops = chain.get("policy") == "drop" or bool(last & _ENDS and last <= _ENDS | {"counter", "log"})
-        if drops and '"fl-' not in json.dumps(rules):
-            where = f"{chain['family']} {chain['table']} {chain['name']}"
+        if not drops or '"fl-' in json.dumps(rules):
+            continue
+        where = f"{chain['family']} {chain['table']} {chain['name']}"
+        if chain["hook"] == "input":
+            yield warning(
+                _AREA,
+                f"chain {where} may drop what other nodes send through their tunnels",
+                f"nft 'insert rule {where} iifname \"{_TUNNELS}*\" accept' (and the same in /etc/nftables.conf)",
+            )
+        else:
             yield failure(
                 _AREA,
                 f"chain {where} drops forwarded packets: {_HARM}",
@@ -134,7 +146,8 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
     """
     record = _record(machine)
     listens = str(record.get("listenAddress", "")).rpartition(":")[2]
-    if not machine.in_swarm or (machine.state / "raft").exists():
+    is_manager = (machine.state / "raft").exists()
+    if not machine.in_swarm or is_manager:
         yield [int(listens or 2377)], "tcp", "managers"
     yield [7946], "tcp", "images from other nodes"
     # Transfers that begin together, as in a drain, take several.
@@ -142,6 +155,14 @@ def _needed(machine: Machine) -> Iterator[tuple[Sequence[int], str, str]]:
     yield [int(record.get("dataPathPort", 4789))], "udp", "networks"
     for port in (51820, 51821):
         yield [port], "udp", "encrypted networks"
+    address = node_address(str(record.get("dataPathAddress", "")))
+    # A worker behind a router opens its tunnels itself.
+    if _has_tunnels(machine) and (is_manager or (address and not is_private(address))):
+        yield [TUNNEL_PORT], "udp", "tunnels between nodes"
+
+
+def _has_tunnels(machine: Machine) -> bool:
+    return _TUNNELS in machine.read("/proc/net/dev")
 
 
 def _record(machine: Machine) -> dict[str, Any]:

@@ -43,6 +43,7 @@ _PORTS = (
     (_MESH, "udp", "choose another: flota swarm init --data-path-port 4790"),
     (51820, "udp", "encrypted networks need it: give the other WireGuard another ListenPort"),
     (51821, "udp", "encrypted networks need it: give the other WireGuard another ListenPort"),
+    (51822, "udp", "nodes with public addresses or behind NAT need it: give the other WireGuard another ListenPort"),
 )
 
 

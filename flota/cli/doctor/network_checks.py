@@ -82,7 +82,7 @@ async def _check_all(session: Session) -> tuple[list[Finding], bool]:
         addresses={
             address: node.description.hostname
             for node in nodes
-            for address in (data_path_of(node), tunnel_address_of(node.id))
+            for address in (data_path_of(node), tunnel_address_of(node.id), tunnel_address_of(node.id, 6))
         },
     )
     reports.sort(key=lambda report: names.node(report.node_id))
@@ -98,7 +98,7 @@ async def _check_all(session: Session) -> tuple[list[Finding], bool]:
         *_between_nodes(looked, names, encrypts),
         *network.encryption(nodes, encrypts, names),
         *(network.tunnels(looked, names) if encrypts else ()),
-        *node_tunnels(nodes),
+        *node_tunnels(nodes, cluster.spec.node_tunnels),
         *network.paths(looked, names),
         *told_names,
         *network.addresses(networks.use, names),

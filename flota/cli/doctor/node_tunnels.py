@@ -2,28 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, warning
-from flota.v1.node_reach import TUNNEL_PORT, is_inside, open_address_of
+from flota.v1.node_reach import TUNNEL_PORT, data_path_of, has_tunnels, is_hidden, is_inside, open_address_of
 from flota.v1.objects_pb2 import Node
-from flota.v1.types_pb2 import NodeState
+from flota.v1.types_pb2 import NodeState, NodeTunnels
+
+_TURN_ON = f"let UDP {TUNNEL_PORT} through between nodes, then flota swarm update --node-tunnels"
 
 
-def node_tunnels(nodes: Sequence[Node]) -> Iterator[Finding]:
-    """Silent tunnels, and nodes that cannot have any."""
+def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+    """Silent tunnels, nodes that cannot have any, and a swarm that needs them."""
     up = {node.id: node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN}
     if len(up) < 2 or all(map(is_inside, up.values())):
         return
+    yield from _with_tunnels(up, policy) if has_tunnels(policy) else _without_tunnels(up, policy)
+
+
+def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+    """Only warnings: routes may lead past a router, and trial networks fail if they do not."""
+    for node in filter(is_hidden, up.values()):
+        what = f"it is behind a router ({data_path_of(node)}, seen as {node.status.address}), and tunnels are off"
+        yield warning(f"node {node.description.hostname}", what, f"{_TURN_ON} required")
+    if policy == NodeTunnels.NODE_TUNNELS_UNSPECIFIED and not all(is_inside(n) or is_hidden(n) for n in up.values()):
+        yield warning(
+            "tunnels",
+            "plain networks are not encrypted between public addresses",
+            f"{_TURN_ON} optional (see docs/clouds.md); or off, to keep it so",
+        )
+
+
+def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+    is_required = policy == NodeTunnels.NODE_TUNNELS_REQUIRED
     for node in up.values():
         name, reach = node.description.hostname, node.description.reach
         if not reach.HasField("key"):
             remedy = "install wireguard-tools and wireguard-go" if node.description.HasField("reach") else "upgrade it"
             harm = "its traffic with other places is not encrypted, and does not pass home routers"
-            yield warning(f"node {name}", f"it has no tunnels: {harm}", remedy)
+            yield (failure if is_required else warning)(f"node {name}", f"it has no tunnels: {harm}", remedy)
         for other in (up[node_id] for node_id in reach.unreached if node_id in up):
+            effect = "traffic takes the relay, if both reach that" if is_required else "traffic is not encrypted"
             yield failure(
                 f"tunnel {name} → {other.description.hostname}",
-                "it is silent: traffic takes the relay, or no tunnel at all",
-                f"let UDP {TUNNEL_PORT} through to {open_address_of(other)}",
+                f"it is silent: {effect}",
+                f"let UDP {TUNNEL_PORT} through to {open_address_of(other)}; no other program or service may use it",
             )

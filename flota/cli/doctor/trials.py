@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.network import Names
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, NetworkReport
+from flota.v1.node_reach import TUNNEL_PORT, is_tunnel_address
 
 _NAT = "behind NAT a node must advertise its public address (--advertise-addr)"
 
@@ -17,11 +18,12 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool) -> It
         if report.untried:
             what = f"trial networks could not be tried there: {report.untried}"
             yield warning(f"node {names.node(report.node_id)}", what, "upgrade flota there, or check again")
+    tunnelled = {(one.node_id, way.node_id) for one in reports for way in one.ways if is_tunnel_address(way.address)}
     for kind, encrypted in (("plain", False), ("encrypted", True)):
         tried = [(one.node_id, trial) for one in reports for trial in one.trials if trial.encrypted == encrypted]
         wrong = [(node_id, trial) for node_id, trial in tried if trial.error or trial.passes < trial.mtu]
         for node_id, trial in wrong:
-            what, advice = _lost(names.node(node_id), trial, names)
+            what, advice = _lost(names.node(node_id), trial, names, (node_id, trial.node_id) in tunnelled)
             if encrypted and not encrypts:
                 yield warning(f"{kind} networks", f"{what} (no network is encrypted yet)", advice)
             else:
@@ -31,7 +33,7 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool) -> It
             yield ok(f"{kind} networks", f"packets of {size} bytes pass on {len(tried)} paths between nodes")
 
 
-def _lost(here: str, trial: CheckedTrial, names: Names) -> tuple[str, str]:
+def _lost(here: str, trial: CheckedTrial, names: Names, is_tunnelled: bool) -> tuple[str, str]:
     there = names.node(trial.node_id)
     if trial.error:
         return f"{here} cannot be on one: {trial.error}", "run flota doctor there"
@@ -40,6 +42,10 @@ def _lost(here: str, trial: CheckedTrial, names: Names) -> tuple[str, str]:
             f"from {here} to {there}, packets of more than {trial.passes} bytes are lost, and tasks send {trial.mtu}",
             f"lower the MTU of both nodes' interfaces by {trial.mtu - trial.passes}",
         )
+    if is_tunnelled:
+        ports = f"51820 to {TUNNEL_PORT}" if trial.encrypted else str(TUNNEL_PORT)
+        advice = f"let UDP {ports} through to nodes with a public address, and run flota doctor on both nodes"
+        return f"nothing passes the tunnel from {here} to {there} and back", advice
     ports = "51820 and 51821" if trial.encrypted else "4789 (or the swarm's --data-path-port)"
     return f"nothing passes from {here} to {there} and back", f"let UDP {ports} through both ways; {_NAT}"
 

@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeTunnels
 
 # Where this node reaches another one, given its id and the address that it has advertised.
 WayTo = Callable[[str, str], str]
@@ -36,6 +37,17 @@ _PRIVATE = tuple(
 def is_private(address: str) -> bool:
     """Raises ValueError for what is no address."""
     return any(ip_address(address) in network for network in _PRIVATE)
+
+
+def has_tunnels(policy: NodeTunnels.ValueType) -> bool:
+    """A swarm of an earlier release has none until it is told to: its firewalls and tasks expect plain VXLAN."""
+    return policy in (NodeTunnels.NODE_TUNNELS_REQUIRED, NodeTunnels.NODE_TUNNELS_OPTIONAL)
+
+
+def is_tunnel_address(text: str) -> bool:
+    """Whether it is a node's address within tunnels."""
+    address = _parsed(text)
+    return address is not None and _contains(TUNNEL_RANGES[address.version], address)
 
 
 def tunnel_address_of(node_id: str, version: int = 4) -> str:

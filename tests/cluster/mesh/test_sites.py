@@ -112,6 +112,11 @@ def test_the_tunnels_open_no_other_port_of_a_home(sites: Swarm) -> None:
         assert "timed out" in m1.exec([sys.executable, "-S", "-c", connect, home, port, "0.5"], check=False).stderr
 
 
+def test_no_service_takes_the_port_of_the_tunnels(sites: Swarm) -> None:
+    create = ["flota", "service", "create", "-d", "-p", "51822:1/udp", *SERVER]
+    assert "needed for tunnels between nodes" in sites.lab.nodes["m1"].exec(create, check=False).stderr
+
+
 @pytest.mark.soak
 def test_images_logs_exec_and_volumes_between_two_homes(sites: Swarm, tmp_path: Path) -> None:
     m1, w3 = sites.lab.nodes["m1"], sites.lab.nodes["w3"]

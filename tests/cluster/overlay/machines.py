@@ -190,7 +190,7 @@ class Node:
         for name in os.listdir(netns) if netns.is_dir() else []:
             run("umount", "-l", str(netns / name), check=False)
         run("umount", "-l", str(self.run_directory / "tunnels" / "netns"), check=False)
-        for log in (self.run_directory / "tunnels").glob("fw*.log"):
+        for log in (*self.run_directory.glob("tunnels/fw*.log"), *self.run_directory.glob("wan/fl-wg_*.log")):
             # The end of its socket is the end of wireguard-go.
             Path(f"/var/run/wireguard/{log.stem}.sock").unlink(missing_ok=True)
 

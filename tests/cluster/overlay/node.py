@@ -69,6 +69,8 @@ async def answer(network: Network, request: dict[str, Any]) -> dict[str, Any]:
         case "keys":
             told = [key.SerializeToString().hex() for key in network.encryption.public_keys]
             return {"keys": told, "sending": network.encryption.sending}
+        case "reach":
+            return {"reach": network.wan.reach(request["managers"]).SerializeToString().hex()}
         case "known":
             # As if managers had just said so.
             network.encryption.confirmed(network.encryption.public_keys)

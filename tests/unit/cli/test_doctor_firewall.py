@@ -106,3 +106,16 @@ def test_firewalld_trusts_the_nodes_interface(tmp_path: Path) -> None:
         tmp_path, tmp_path, True, lambda command: (int(command[1] not in zones), zones.get(command[1], ""))
     )
     assert advised(trusting) == []
+
+
+@pytest.mark.parametrize(("address", "needs_port"), [("203.0.113.1", True), ("192.168.1.10", False)])
+def test_what_is_in_the_way_of_tunnels(tmp_path: Path, address: str, needs_port: bool) -> None:
+    (tmp_path / "node.json").write_text(json.dumps({"dataPathAddress": address}))
+    chain = FORWARD | {"name": "input", "hook": "input"}
+    machine = made_up(tmp_path, {"iptables": UFW, "nft": json.dumps({"nftables": [{"chain": chain}]})})
+    before = advised(machine)
+    (tmp_path / "proc/net").mkdir(parents=True)
+    (tmp_path / "proc/net/dev").write_text("fl-wg_012345678: 0 0\n")
+    by_hand, *ports = (advice for advice in advised(machine) if advice not in before)
+    assert by_hand.startswith("nft 'insert rule inet filter input iifname \"fl-wg_*\" accept'")
+    assert ports == ["ufw allow 51822/udp"] * needs_port

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.overlay.firewall.foreign_firewalls import rules_to_add, rules_to_remove
+from flota.overlay.firewall.foreign_firewalls import rules_to_add, rules_to_remove, tunnel_rules
 
 OPEN = "-P INPUT DROP\n-P FORWARD ACCEPT\n-P OUTPUT ACCEPT\n"
 CLOSED = OPEN.replace("FORWARD ACCEPT", "FORWARD DROP")
@@ -67,3 +67,16 @@ def test_a_jump_that_others_have_moved_is_moved_back() -> None:
     moved = after(CLOSED, rules_to_add(CLOSED)) + "-A FORWARD -j DOCKER-USER\n"
     said = lines(rules_to_add(moved))
     assert said.index("-D FORWARD -j FLOTA-FORWARD") < said.index("-I FORWARD 2 -j FLOTA-FORWARD")
+
+
+def test_tunnels_between_nodes_get_in_after_what_administrators_tell_ufw() -> None:
+    assert tunnel_rules("-P INPUT ACCEPT\n", 4789) == tunnel_rules(OPEN, 0) == ""
+    ufw = "-P INPUT DROP\n-A INPUT -j ufw-before-input\n-A INPUT -j ufw-reject-input\n"
+    said = lines(tunnel_rules(ufw, 4790))
+    assert "-I INPUT 2 -j FLOTA-INPUT" in said
+    rules = [line for line in said if line.startswith("-A ")]
+    assert [line.split()[-3] for line in rules] == ["4790", "51820:51821", "7946:7961"]
+    assert all(" -i fl-wg_+ " in line for line in rules)
+    there = "\n".join(["-N FLOTA-INPUT", ufw + "-A INPUT -j FLOTA-INPUT", *rules])
+    assert tunnel_rules(there, 4790) == ""
+    assert "-X FLOTA-INPUT" in lines(tunnel_rules(there, 0))

@@ -114,6 +114,12 @@ def test_an_older_worker_is_told_nothing_and_has_no_tunnel():
     assert not Leader(PUBLIC, CLOUD[0], policy=NodeTunnels.NODE_TUNNELS_OFF).held
 
 
+def test_a_swarm_of_an_earlier_release_keeps_its_data_path_and_mtu():
+    leader = Leader(PUBLIC, *CLOUD, *HOMES, policy=NodeTunnels.NODE_TUNNELS_UNSPECIFIED)
+    assert not leader.held
+    assert leader.wan.vtep_of(HOMES[0]) == "192.168.1.10"
+
+
 def test_homes_with_one_subnet_are_told_apart():
     leader = Leader(PUBLIC, *HOMES)
     assert len({one.vtep for one in leader.held["m1"].values()}) == 3
@@ -142,6 +148,17 @@ def test_the_private_address_is_tried_first_and_kept_if_it_answers():
     assert far.endpoints["c3"] == ["172.16.0.3", "203.0.113.3"]
 
 
+@pytest.mark.parametrize(("name", "other", "tried"), [("c2", "c3", ["172.16.0.3"]), ("c3", "c2", [])])
+def test_one_of_two_neighbours_returns_to_the_private_address_once(name, other, tried):
+    here, key = WireGuard(Leader(PUBLIC, *CLOUD), name), other.encode().ljust(32)
+    here.step(0)
+    here.endpoints[other].clear()
+    for now, prefix in enumerate(("172.16.0", "203.0.113", "203.0.113", "203.0.113"), 1):
+        here.seen[key] = Seen(here.seen[key].allowed, 0.0, now, f"{prefix}.{other[1]}:51822")
+        here.step(now)
+    assert here.endpoints[other] == tried
+
+
 def test_a_silent_peer_is_reached_through_the_relay():
     here = WireGuard(Leader(PUBLIC, CLOUD[0], HOMES[0]), "h1")
     here.step(0)
@@ -164,9 +181,9 @@ def test_the_learned_endpoint_of_a_home_is_never_overwritten():
 
 
 @pytest.mark.parametrize(
-    ("policy", "before"), [(NodeTunnels.NODE_TUNNELS_REQUIRED, {"c2"}), (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, set())]
+    ("policy", "before"), [(NodeTunnels.NODE_TUNNELS_REQUIRED, {"c2"}), (NodeTunnels.NODE_TUNNELS_OPTIONAL, set())]
 )
-def test_only_an_upgraded_swarm_goes_on_in_the_clear_while_a_tunnel_is_blocked(policy, before):
+def test_only_optional_tunnels_leave_traffic_in_the_clear_while_they_are_blocked(policy, before):
     here = WireGuard(Leader(PUBLIC, CLOUD[0], policy=policy), "m1")
     here.step(0)
     assert here.links.ways(0).keys() == before
@@ -190,14 +207,23 @@ def test_a_false_report_harms_no_other_node():
 
 def test_what_wg_prints():
     dump = "cHJpdmF0ZQ==\tcHVibGlj\t51822\toff\nYQ==\t(none)\t(none)\t244.0.0.1/32,240.0.0.0/6\t0\t148\t0\t25\n"
-    assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148)}
+    assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148, "(none)")}
 
 
 def test_doctor_names_a_silent_tunnel_and_a_node_without_any():
     without = node("c2", "203.0.113.2")
     without.description.reach.ClearField("key")
     home = node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"])
-    warned, failed = node_tunnels([PUBLIC, without, home])
-    assert "not encrypted" in str(warned)
-    assert "let UDP 51822 through to 203.0.113.1" in str(failed)
-    assert not list(node_tunnels([PUBLIC, *HOMES]))
+    clear, silent = node_tunnels([PUBLIC, without, home], NodeTunnels.NODE_TUNNELS_REQUIRED)
+    assert "not encrypted" in clear.what
+    assert clear.verdict == silent.verdict != "ok"
+    assert "let UDP 51822 through to 203.0.113.1" in silent.advice
+    assert not list(node_tunnels([PUBLIC, *HOMES], NodeTunnels.NODE_TUNNELS_REQUIRED))
+
+
+def test_doctor_says_how_to_turn_tunnels_on():
+    [clear] = node_tunnels([PUBLIC, *CLOUD], NodeTunnels.NODE_TUNNELS_UNSPECIFIED)
+    assert "--node-tunnels optional" in clear.advice
+    assert not list(node_tunnels([PUBLIC, *CLOUD], NodeTunnels.NODE_TUNNELS_OFF))
+    [home] = node_tunnels([PUBLIC, HOMES[0]], NodeTunnels.NODE_TUNNELS_OFF)
+    assert "--node-tunnels required" in home.advice

@@ -1,0 +1,27 @@
+"""Turning on the tunnels between nodes."""
+
+from flota.manager.store import Transaction
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.node_reach import has_tunnels, is_inside
+from flota.v1.types_pb2 import NodeTunnels
+
+
+def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTunnels.ValueType) -> None:
+    """A node without tunnels would go on in the clear, and with packets that are too large for the other nodes' tasks.
+
+    Raises FailedPrecondition.
+    """
+    if wanted in (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, before):
+        return
+    tx.check_level("--node-tunnels", 4)
+    nodes = [node for node in tx.nodes if node.description.engine.version]
+    if not has_tunnels(wanted) or all(map(is_inside, nodes)):
+        return
+    lacking = sorted(
+        node.description.hostname or node.id for node in nodes if not node.description.reach.HasField("key")
+    )
+    if lacking:
+        raise FailedPrecondition(
+            f"tunnels cannot be turned on while nodes lack WireGuard or run an earlier release: {', '.join(lacking)} "
+            "(flota doctor there says which)"
+        )
