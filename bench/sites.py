@@ -4,6 +4,7 @@ Needs root; makes and removes a lab with a public node, one behind a 1:1 NAT, an
 interleaved rounds of one TCP stream from the first home: over wireguard-go to the public node as wg-quick sets it up
 ("wireguard"), from task to task on the same path ("home_public"), the same on an encrypted network ("encrypted"), to
 the node behind the NAT ("home_nat"), and to the other home through the relay ("home_home"). All share the processors.
+Before that every task must reach every other, and again after the first home's router got another address.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from itertools import permutations
 
 from bench.overlay import PLAIN_MTU, PLAIN_PORT, Way, enter, ratio, serving
 from flota.lab import Lab, machine
@@ -23,6 +25,7 @@ from tests.cluster.swarm import Swarm
 
 ROUNDS = 5
 SECONDS = 2
+_PATIENCE = 60
 _SINK = """
 import socket
 server = socket.create_server(("", 9000)); print("ready", flush=True)
@@ -61,8 +64,8 @@ def plain_wireguard(home: LabNode, public: LabNode, stack: ExitStack) -> Way:
     return Way("wireguard", f"/proc/{home.pid}/ns/net", f"/proc/{public.pid}/ns/net", "192.0.2.2")
 
 
-def overlay_ways(lab: Lab) -> list[Way]:
-    """Starts a task on each node."""
+def overlay_ways(lab: Lab) -> tuple[list[Way], list[Way]]:
+    """Starts a task on each node. The ways to measure, and those from every task to every other."""
     flota = lab.nodes["m1"].flota
     networks = [flota("network", "create", *options).strip() for options in (["plain"], ["-o", "encrypted", "secret"])]
     on_both = ("--network", "plain", "--network", "secret")
@@ -71,18 +74,30 @@ def overlay_ways(lab: Lab) -> list[Way]:
         names = {node.id: name for name, node in swarm.nodes().items()}
         tasks = {names[task.node_id]: task for task in swarm.tasks("idle")}
 
-    def way(name: str, to: str, network_id: str) -> Way:
-        client, server = (f"{lab.nodes[node].run_directory}/flota/netns/{tasks[node].id}" for node in ("w2", to))
+    def way(name: str, to: str, network_id: str, start: str = "w2") -> Way:
+        client, server = (f"{lab.nodes[node].run_directory}/flota/netns/{tasks[node].id}" for node in (start, to))
         [address] = [one.addresses[0] for one in tasks[to].networks if one.network_id == network_id]
         return Way(name, client, server, address.partition("/")[0])
 
     plain, secret = networks
-    return [
+    measured = [
         way("home_public", "m1", plain),
         way("home_nat", "w1", plain),
         way("home_home", "w3", plain),
         way("encrypted", "m1", secret),
     ]
+    return measured, [way(f"{a} → {b}", b, one, a) for a, b in permutations(tasks, 2) for one in networks]
+
+
+def until_all_answer(ways: list[Way]) -> float:
+    """Seconds until a ping has been answered on each of them."""
+    begin = time.monotonic()
+    while ways:
+        assert time.monotonic() - begin < _PATIENCE, f"no answer: {', '.join(way.name for way in ways)}"
+        commands = ([*enter(way.client), "busybox", "ping", "-c", "1", "-W", "1", way.address] for way in ways)
+        pings = [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in commands]
+        ways = [way for way, ping in zip(ways, pings, strict=True) if ping.wait()]
+    return time.monotonic() - begin
 
 
 def measure(ways: list[Way]) -> dict[str, float]:
@@ -102,7 +117,11 @@ def main() -> None:
     arguments = parser.parse_args()
     sites = ["nat=w1", "home=w2", "home=w3"]
     with ExitStack() as stack, Lab.up(f"b{os.getpid()}", 1, 3, sites=sites, heartbeat=5, forked=True) as lab:
-        rows = measure([plain_wireguard(lab.nodes["w2"], lab.nodes["m1"], stack), *overlay_ways(lab)])
+        measured, all_ways = overlay_ways(lab)
+        until_all_answer(all_ways)
+        lab.renumber("w2")
+        rows = {"paths": len(all_ways), "new_router_address_s": until_all_answer(all_ways)}
+        rows |= measure([plain_wireguard(lab.nodes["w2"], lab.nodes["m1"], stack), *measured])
     if arguments.json:
         print(json.dumps(rows))
         return
