@@ -69,8 +69,9 @@ def all_reach_all(swarm: Swarm) -> None:
 
 
 def endpoints(lab: Lab, node: str) -> set[str]:
-    lines = lab.nodes[node].exec(["wg", "show", "all", "endpoints"]).stdout.splitlines()
-    return {line.split()[2].rpartition(":")[0] for line in lines if line.startswith("fl-wg_")}
+    # `wg show all endpoints` names the device only for its first peer.
+    rows = (line.split() for line in lab.nodes[node].exec(["wg", "show", "all", "dump"]).stdout.splitlines())
+    return {row[3].rpartition(":")[0] for row in rows if row[0].startswith("fl-wg_") and len(row) == 9}
 
 
 def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: Swarm) -> None:
@@ -84,7 +85,7 @@ def test_every_task_reaches_every_other_and_nothing_passes_in_the_clear(sites: S
         assert node.exec(["sh", "-c", f"for n in 1 2 3 4 5; do {fetch}; done"]).stdout.split() == ["50000"] * 5
     switch = machine.find(lab.name)["switch"]
     assert "packets 0 " in wire.inside(switch, ["nft", "list", "counter", "bridge", "watch", "clear"])
-    assert lab.nodes["w2"].local_address in endpoints(lab, "w1"), "neighbours use their private addresses"
+    wait_until(lambda: lab.nodes["w2"].local_address in endpoints(lab, "w1"), "neighbours use their private addresses")
     task = sites.tasks("web")[0]
     [home] = [lab.nodes[name] for name, node in sites.nodes().items() if node.id == task.node_id]
     links = home.exec(["nsenter", f"--net=/run/flota/netns/{task.id}", "ip", "link"]).stdout
