@@ -15,11 +15,11 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from functools import partial
 from itertools import permutations
 
 from bench.overlay import PLAIN_MTU, PLAIN_PORT, Way, enter, ratio, serving
-from flota.lab import Lab, machine
-from flota.lab.lab import LabNode
+from flota.lab import Lab, cgroups, layout, machine
 from tests.cluster.overlay.machines import run
 from tests.cluster.swarm import Swarm
 
@@ -42,13 +42,21 @@ c.shutdown(1); c.recv(1); print(sent * 8 / (time.perf_counter() - begin) / 1e6)
 """
 
 
-def plain_wireguard(home: LabNode, public: LabNode, stack: ExitStack) -> Way:
+def plain_wireguard(lab: Lab, stack: ExitStack) -> Way:
     """Without flota. The processes end with the lab."""
+    home, public = lab.nodes["w2"], lab.nodes["m1"]
     private = [run("wg", "genkey").strip() for _ in range(2)]
     keys = [home.exec(["wg", "pubkey"], input=key).stdout.strip() for key in private]
     for number, node in enumerate((home, public)):
         command = machine.entering(node.pid, ["wireguard-go", "--foreground", "wg0"])
-        daemon = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        # Like flota's: on a busy machine, processes outside the lab get another share of the processors.
+        cgroups.make(group := f"{layout.cgroup(lab.name, node.name)}/plain")
+        daemon = subprocess.Popen(
+            command,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            preexec_fn=partial(cgroups.enter, group),
+        )
         stack.callback(daemon.wait)
         while not (node.run_directory / "wireguard/wg0.sock").exists():
             assert daemon.poll() is None
@@ -121,7 +129,7 @@ def main() -> None:
         until_all_answer(all_ways)
         lab.renumber("w2")
         rows = {"paths": len(all_ways), "new_router_address_s": until_all_answer(all_ways)}
-        rows |= measure([plain_wireguard(lab.nodes["w2"], lab.nodes["m1"], stack), *measured])
+        rows |= measure([plain_wireguard(lab, stack), *measured])
     if arguments.json:
         print(json.dumps(rows))
         return
