@@ -281,7 +281,7 @@ class _NodeTunnels:
 class _NodeTunnelsEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeTunnels.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     NODE_TUNNELS_UNSPECIFIED: _NodeTunnels.ValueType  # 0
-    """In swarms of earlier releases: optional."""
+    """In swarms of earlier releases: off."""
     NODE_TUNNELS_REQUIRED: _NodeTunnels.ValueType  # 1
     """Nothing passes between them in the clear."""
     NODE_TUNNELS_OPTIONAL: _NodeTunnels.ValueType  # 2
@@ -293,7 +293,7 @@ class NodeTunnels(_NodeTunnels, metaclass=_NodeTunnelsEnumTypeWrapper):
     """NodeTunnels says whether nodes that are not in one private network reach each other through WireGuard."""
 
 NODE_TUNNELS_UNSPECIFIED: NodeTunnels.ValueType  # 0
-"""In swarms of earlier releases: optional."""
+"""In swarms of earlier releases: off."""
 NODE_TUNNELS_REQUIRED: NodeTunnels.ValueType  # 1
 """Nothing passes between them in the clear."""
 NODE_TUNNELS_OPTIONAL: NodeTunnels.ValueType  # 2
