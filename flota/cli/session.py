@@ -16,6 +16,8 @@ from flota.client.targets import target_of
 __all__ = ["Session", "reads", "talks", "warn"]
 
 P = ParamSpec("P")
+# Names on a command line from which gRPC, which asks for many at once, is quicker despite its import.
+_MANY = 100
 
 
 def warn(text: str) -> None:
@@ -60,7 +62,8 @@ def reads(function: Callable[Concatenate[Session, P], Coroutine[Any, Any, None]]
     def callback(*args: P.args, **kwargs: P.kwargs) -> None:
         settings = click.get_current_context().find_root().obj
         target = target_of(settings.host, settings.context)
-        if settings.consistency or not target.address.startswith("unix://"):
+        given = sum(len(value) for value in kwargs.values() if isinstance(value, tuple))
+        if settings.consistency or given >= _MANY or not target.address.startswith("unix://"):
             talks(function)(*args, **kwargs)
             return
         from flota.client.direct import DirectSession

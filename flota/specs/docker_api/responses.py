@@ -6,7 +6,6 @@ Only translates; fields that Docker lacks are added under names of the same styl
 from __future__ import annotations
 
 import base64
-import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 
 from flota.specs.docker_api.shapes import Json, driver, head, named, some
@@ -403,6 +402,9 @@ def mac_on(network: objects.Network | None, address: str) -> str:
 
 def endpoint_id(task_id: str, network_id: str) -> str:
     """The id of a task's endpoint; never empty, which clients take for a container that is not connected."""
+    # Not at the top: it loads OpenSSL, which the command line's reads do not need.
+    import hashlib
+
     return hashlib.sha256(f"{task_id} {network_id}".encode()).hexdigest()
 
 

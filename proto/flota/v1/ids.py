@@ -1,6 +1,5 @@
 """Identifiers: 25 characters of base36, as SwarmKit makes them (128 random bits)."""
 
-import hashlib
 import re
 from random import Random, SystemRandom
 
@@ -29,4 +28,7 @@ def container_id(task_id: str) -> str:
 
     Containers without a service have a name of that form from the beginning, which is their task's, too.
     """
+    # Not at the top: it loads OpenSSL, which the command line's reads do not need.
+    import hashlib
+
     return task_id if _CONTAINER_ID.fullmatch(task_id) else hashlib.sha256(task_id.encode()).hexdigest()
