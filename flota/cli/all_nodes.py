@@ -35,10 +35,11 @@ class Answers(Generic[T]):
 
 
 async def ask_all(session: Session, ask: Callable[[str], Awaitable[T]]) -> Answers[T]:
-    """`ask` gets a node's id. Raises AioRpcError if the nodes cannot be listed."""
+    """`ask` gets a node's id. Raises AioRpcError if the nodes cannot be listed, or the user may ask none."""
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
     answers: Answers[T] = Answers()
     few = asyncio.Semaphore(_AT_ONCE)
+    refusals: list[grpc.aio.AioRpcError] = []
 
     async def one(node_id: str, name: str) -> None:
         async with few:
@@ -46,7 +47,11 @@ async def ask_all(session: Session, ask: Callable[[str], Awaitable[T]]) -> Answe
                 answers.given.append((name, await ask(node_id)))
             except grpc.aio.AioRpcError as error:
                 answers.failures.append(f"{name}: {failure_of(error, session.host)}")
+                if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                    refusals.append(error)
 
     await asyncio.gather(*(one(node.id, node.description.hostname or node.id) for node in nodes))
+    if refusals and len(refusals) == len(nodes):
+        raise refusals[0]
     answers.given.sort(key=lambda pair: pair[0])
     return answers

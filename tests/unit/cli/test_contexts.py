@@ -10,10 +10,12 @@ from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 
+import grpc
 import pytest
 
+from flota.cli.all_nodes import ask_all
 from flota.client import contexts, credentials
-from flota.client.errors import Refused
+from flota.client.errors import Forbidden, Refused
 from flota.client.session import connect
 from flota.client.targets import target_of
 from flota.manager.access.trust import ClusterTrust
@@ -126,8 +128,6 @@ def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota
 
 
 def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Port) -> None:
-    import grpc
-
     from flota.client.invitations import Invitation
     from flota.rpc.auth.tokens import JoinToken, joiner_certificate
     from flota.rpc.channels import join_channel
@@ -261,6 +261,20 @@ def test_commands_work_or_say_that_they_are_for_a_node(flota: Flota, port: Port,
     }.items():
         done = flota("-c", "prod", *command.split())
         assert (done.status, way in done.err) == (1, True), done.err
+
+
+def test_a_role_that_is_too_low_is_said_once_for_all_nodes(swarm: Daemon) -> None:
+    swarm.run(swarm.cluster.add_node("w1"))
+
+    async def refuse(node_id):
+        raise grpc.aio.AioRpcError(grpc.StatusCode.PERMISSION_DENIED, None, None, "needs the role operator")
+
+    async def ask():
+        async with connect(swarm.host) as session:
+            await ask_all(session, refuse)
+
+    with pytest.raises(Forbidden, match=r"^Error response from daemon: needs the role operator$"):
+        asyncio.run(ask())
 
 
 def test_a_remote_command_loads_nothing_of_linux(flota: Flota, port: Port) -> None:
