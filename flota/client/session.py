@@ -79,6 +79,9 @@ class Session:
         self._on_stale = on_stale
         self._consistency = consistency
         self._channel: grpc.aio.Channel | None = None
+        # If any: the only ones of several managers over TLS to connect to.
+        self._managers: list[str] = []
+        self._is_probing = False
 
     @property
     def channel(self) -> grpc.aio.Channel:
@@ -88,15 +91,19 @@ class Session:
             from flota.rpc.channels import local_channel, managers_channel
             from flota.rpc.idempotency import IdempotentCreates
 
-            ages = Consistency(self._consistency) if self._consistency else StaleWarning(self._on_stale)
+            ages = Consistency(self._consistency) if self._consistency else StaleWarning(self._report_stale)
             if self.remote:
                 root, certificate, key = self.credentials
-                addresses = machines_of(self.host)
+                addresses = self._managers or machines_of(self.host)
                 self._channel = managers_channel(root, certificate, key, addresses, [ages, IdempotentCreates()])
             else:
                 socket = self.host if self.tunnel is None else f"unix://{self.tunnel.socket}"
                 self._channel = local_channel(socket, [ages, IdempotentCreates()])
         return self._channel
+
+    def _report_stale(self, reason: str) -> None:
+        if not self._is_probing:
+            self._on_stale(reason)
 
     @functools.cached_property
     def credentials(self) -> Credentials:
@@ -147,7 +154,7 @@ class Session:
         return failure
 
     async def open(self, may_ask: bool = True) -> None:
-        """Needed before the first call over SSH. `may_ask`: whether ssh may prompt. Raises Unavailable."""
+        """Chooses a manager; needed before a call over SSH. `may_ask`: whether ssh may prompt. Raises Unavailable."""
         if self.host.startswith(SSH):
             from flota.client.contexts import pin
             from flota.client.ssh import Tunnel
@@ -157,6 +164,20 @@ class Session:
             await self.tunnel.open()
             if context is not None:
                 pin(context, self.tunnel.swarm)
+        elif self.remote and "," in self.host and not self._consistency:
+            await self._avoid_cut_off_managers()
+
+    async def _avoid_cut_off_managers(self) -> None:
+        from flota.client.managers import has_leader, with_leader
+
+        self._is_probing = True
+        try:
+            if await has_leader(self.channel) is False:
+                await self.channel.close()
+                self._channel = None
+                self._managers = await with_leader(self.credentials, machines_of(self.host))
+        finally:
+            self._is_probing = False
 
     async def info(self) -> InfoResponse:
         """This machine's data from its daemon; empty for a remote manager."""

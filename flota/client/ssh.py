@@ -12,7 +12,7 @@ import shlex
 import shutil
 import sys
 import tempfile
-from asyncio.subprocess import PIPE, Process
+from asyncio.subprocess import PIPE, Process, SubprocessStreamProtocol
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -40,12 +40,21 @@ def ssh_command(machine: str, options: Sequence[str] = ()) -> list[str]:
 class _Link:
     """One `ssh` process."""
 
-    def __init__(self, machine: str, process: Process) -> None:
+    @classmethod
+    async def start(cls, machine: str, command: Sequence[str]) -> _Link:
+        """Raises OSError. As asyncio.create_subprocess_exec, which does not give the transport that `close` needs."""
+        loop = asyncio.get_running_loop()
+        transport, protocol = await loop.subprocess_exec(
+            lambda: SubprocessStreamProtocol(_CHUNK, loop), *command, stdin=PIPE, stdout=PIPE, stderr=PIPE
+        )
+        return cls(machine, Process(transport, protocol, loop), transport)
+
+    def __init__(self, machine: str, process: Process, transport: asyncio.SubprocessTransport) -> None:
         assert process.stdout is not None
         assert process.stdin is not None
         self.machine, self.reader, self.writer = machine, process.stdout, process.stdin
         self.swarm = ""
-        self._process = process
+        self._process, self._transport = process, transport
         self._last_line = ""
         self._errors = asyncio.create_task(self._read_errors())
 
@@ -65,12 +74,17 @@ class _Link:
         self.writer.close()
         with suppress(ProcessLookupError):
             self._process.terminate()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(1):
-                # The process counts as ended only when its output has been read.
-                await self.reader.read()
-                await self._process.wait()
-        self._errors.cancel()
+        # The process counts as ended only when its pipes are closed, and with ControlPersist another one holds them.
+        for number in (1, 2):
+            if (pipe := self._transport.get_pipe_transport(number)) is not None:
+                pipe.close()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._process.wait()
+        finally:
+            self._errors.cancel()
+            self._transport.close()
 
 
 class Tunnel:
@@ -170,10 +184,10 @@ class Tunnel:
         remote = shlex.join(["sh", "-c", _SCRIPT, "sh", *(["--manager"] if self._machines[1:] else [])])
         command = ssh_command(machine, ["ClearAllForwardings=yes", *(["BatchMode=yes"] if batch else [])])
         try:
-            process = await asyncio.create_subprocess_exec(*command, remote, stdin=PIPE, stdout=PIPE, stderr=PIPE)
+            link = await _Link.start(machine, [*command, remote])
         except OSError as error:
             raise Unavailable(f"cannot run ssh: {error.strerror}: install OpenSSH's client") from None
-        link, greeted = _Link(machine, process), False
+        greeted = False
         try:
             await link.reader.readuntil(GREETING)
             link.swarm = (await link.reader.readuntil(b"\n")).decode(errors="replace").strip()

@@ -25,7 +25,9 @@ from flota.manager.ca.certificates import Signer
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.key_requests import create_request, request_for
 from flota.rpc.servers import node_server
+from flota.rpc.staleness import mark_stale
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
+from flota.v1.control_pb2 import GetClusterResponse, ListNetworksResponse
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole, TaskState
 from flota.v1.users_pb2 import RenewCertificateRequest
@@ -125,6 +127,35 @@ def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota
     assert "context prod is in use" in flota("context", "rm", "prod").err
     assert flota("context", "rm", "--force", "prod").status == 0
     assert contexts.current() == "default"
+
+
+def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, port: Port) -> None:
+    class CutOff(control_pb2_grpc.ControlServicer):
+        async def GetCluster(self, request, context):
+            mark_stale("no leader")
+            return GetClusterResponse()
+
+        async def ListNetworks(self, request, context):
+            mark_stale("no leader")
+            return ListNetworksResponse()
+
+    async def start():
+        trust = ClusterTrust(port.daemon.cluster.store, port.cluster.root_ca.certificate)
+        server = node_server(Identity(port.directory), trust, cut_off)
+        control_pb2_grpc.add_ControlServicer_to_server(CutOff(), server)
+        await server.start()
+        return server
+
+    joined(flota, port)
+    cut_off = free_address()
+    server = port.daemon.run(start())
+    try:
+        contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
+        assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q") != Ran(0, "", "")
+        contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{free_address()}")))
+        assert flota("-c", "ann", "network", "ls", "-q") == Ran(0, "", "flota: warning: this may be old: no leader\n")
+    finally:
+        port.daemon.run(server.stop(0))
 
 
 def test_an_invitation_expires_and_admits_to_nothing_else(flota: Flota, port: Port) -> None:

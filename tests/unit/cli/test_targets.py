@@ -4,6 +4,7 @@ The ssh of these tests is a script that runs `flota dial-stdio` for the daemon i
 """
 
 import os
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -81,6 +82,17 @@ def test_a_manager_without_a_leader_is_passed_over(flota: Flota, managers, monke
 
     monkeypatch.setattr(a.control, "_fresh", stale)
     assert flota("-H", "ssh://a,b", "whoami", "--format", "{{.Host}}").lines == ["ssh://b"]
+
+
+def test_pipes_that_outlive_ssh_are_closed(managers, tmp_path: Path) -> None:
+    """With ControlPersist the process that keeps the connection holds them."""
+    os.mkfifo(end := tmp_path / "end")
+    ssh = tmp_path / "ssh"
+    ssh.write_text(ssh.read_text().replace("exec ", f"cat {end} &\nexec "))
+    command = [sys.executable, "-m", "flota.cli", "-H", "ssh://a", "whoami"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    end.write_text("")
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_an_empty_choice_does_not_fall_back(flota: Flota, managers, monkeypatch) -> None:

@@ -1,0 +1,36 @@
+"""Tells a manager that is cut off from the others, and so answers only from its own state, from one with a leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import grpc.aio
+
+from flota.client.credentials import Credentials
+from flota.rpc.channels import managers_channel
+from flota.rpc.staleness import stale_reason
+
+# Seconds for an answer; a manager waits three for an election.
+_PATIENCE = 5.0
+
+
+async def has_leader(channel: grpc.aio.Channel) -> bool | None:
+    """Of the manager at the other end; None when the call fails."""
+    call = channel.unary_unary("/flota.v1.Control/GetCluster")(b"", timeout=_PATIENCE)
+    try:
+        await call
+    except grpc.aio.AioRpcError:
+        return None
+    return not stale_reason(await call.trailing_metadata())
+
+
+async def with_leader(credentials: Credentials, addresses: Sequence[str]) -> list[str]:
+    """Those of the managers (host:port) that have a leader."""
+
+    async def ask(address: str) -> bool | None:
+        async with managers_channel(*credentials, [address]) as channel:
+            return await has_leader(channel)
+
+    answers = await asyncio.gather(*map(ask, addresses))
+    return [address for address, answer in zip(addresses, answers, strict=True) if answer]
