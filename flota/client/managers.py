@@ -10,6 +10,8 @@ import grpc.aio
 from flota.client.credentials import Credentials
 from flota.rpc.channels import managers_channel
 from flota.rpc.staleness import stale_reason
+from flota.v1.control_pb2 import GetClusterRequest
+from flota.v1.control_pb2_grpc import ControlStub
 
 # Seconds for an answer; a manager waits three for an election.
 _PATIENCE = 5.0
@@ -17,7 +19,7 @@ _PATIENCE = 5.0
 
 async def has_leader(channel: grpc.aio.Channel) -> bool | None:
     """Of the manager at the other end; None when the call fails."""
-    call = channel.unary_unary("/flota.v1.Control/GetCluster")(b"", timeout=_PATIENCE)
+    call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_PATIENCE)
     try:
         await call
     except grpc.aio.AioRpcError:
