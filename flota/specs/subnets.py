@@ -21,6 +21,10 @@ INGRESS_SUBNET = IPv4Network("10.0.0.0/24")
 # shared address space (RFC 6598).
 _SPARE = parsed(("10.0.0.0/8", "172.16.0.0/16", "172.24.0.0/13", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"))
 _SPARE_LENGTH = 16
+# "This network", loopback, link-local (flota's uplinks) and multicast (RFC 6890), and the addresses within tunnels.
+_UNUSABLE = tuple(
+    map(ip_network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "240.0.0.0/5", "255.0.0.0/8"))
+) + tuple(map(ip_network, ("::/8", "fe80::/10", "ff00::/8")))
 
 
 @dataclass(frozen=True)
@@ -74,6 +78,12 @@ def check_pools(texts: Iterable[str], length: int) -> None:
         if overlap is not None:
             raise SpecError.of("", "address pool", text, f"it overlaps the pool {overlap}")
         pools.append(pool)
+
+
+def why_unusable(subnet: Range) -> str:
+    """Why networks cannot move into a range; empty if they can."""
+    found = overlap([subnet], _UNUSABLE)
+    return f"it overlaps {found[1]}, whose addresses tasks cannot have" if found else ""
 
 
 def spare_range(taken: Iterable[Range], length: int = _SPARE_LENGTH) -> Range | None:

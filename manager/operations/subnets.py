@@ -4,7 +4,7 @@ Only the allocator chooses subnets (allocator/networks.py); what it could not do
 """
 
 from collections.abc import Sequence
-from ipaddress import IPv4Network, ip_interface
+from ipaddress import IPv4Network, ip_interface, ip_network
 
 from flota.manager.control.address_capacity import capacity, use_of
 from flota.manager.operations.rules import check_pools
@@ -18,6 +18,7 @@ from flota.specs.subnets import (
     overlap,
     spare_range,
     subnets_of,
+    why_unusable,
 )
 from flota.v1.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.v1.control_pb2 import SubnetChange
@@ -51,7 +52,8 @@ def change_subnets(tx: Transaction, cluster: Cluster, change: SubnetChange) -> N
     _check_nodes(tx)
     _check_no_fixed_address(tx, moving)
     taken = [*in_use(networks, tx.nodes), *([wanted] if wanted else [])]
-    _check_room(pools, sum(wanted is None or one is not ingress for one in moving), taken)
+    from_pools = [one for one in moving if wanted is None or one is not ingress]
+    _check_room(pools, sum(_subnets_needed(tx, one, pools.length) for one in from_pools), taken)
     # An earlier request that is still open stays so.
     waiting = [one for one in networks if awaits_renumbering(one, cluster)]
     if wanted is not None or ingress not in waiting or ingress in moving:
@@ -64,12 +66,20 @@ def _ipv4_subnets(network: Network) -> list[Range]:
     return [one for one in subnets_of(network) if one.version == 4]
 
 
+def _subnets_needed(tx: Transaction, network: Network, length: int) -> int:
+    """So many that every task can be replaced. Each has a network address, a gateway and a broadcast address."""
+    return max(1, -(-use_of(tx, network).used // ((1 << 32 - length) - 3)))
+
+
 def _set_pools(cluster: Cluster, change: SubnetChange) -> None:
     """The pools of an IP version that is not named stay."""
     named = {":" in text for text in change.address_pools}
     texts = [*change.address_pools, *(str(one) for one in Pools.of(cluster).ranges if (one.version == 6) not in named)]
     length = change.subnet_length or cluster.subnet_length
     check_pools(texts, length)
+    for text in change.address_pools:
+        if why := why_unusable(ip_network(text)):
+            raise InvalidArgument.of("address pool", text, why)
     cluster.address_pools[:] = sorted(texts, key=lambda text: ":" in text)
     cluster.subnet_length = length
 
@@ -84,7 +94,7 @@ def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4
         subnet: IPv4Network | None = IPv4Network(text)
     except ValueError:
         subnet = None
-    if subnet is None or not 8 <= subnet.prefixlen <= 29 or not parsed([text]) or subnet.is_reserved:
+    if subnet is None or not 8 <= subnet.prefixlen <= 29 or why_unusable(subnet):
         raise refusal("an IPv4 network from /8 to /29 is needed, such as 10.20.0.0/24")
     if ingress is None or not ingress.ipam:
         raise FailedPrecondition("there is no ingress network: network create --ingress --subnet makes one")

@@ -195,6 +195,10 @@ def test_the_remedy_for_a_route_to_the_whole_pool_works() -> None:
         ({"ingress_subnet": "127.0.0.0/24"}, "an IPv4 network from /8 to /29 is needed"),
         ({"ingress_subnet": "fd00::/64"}, "an IPv4 network from /8 to /29 is needed"),
         ({"address_pools": ["10.5.0.1/16"]}, "invalid address pool"),
+        ({"address_pools": ["0.0.0.0/0"]}, "overlaps 224.0.0.0/4, whose addresses tasks cannot have"),
+        ({"address_pools": ["127.0.0.0/16"]}, "overlaps 127.0.0.0/8"),
+        ({"address_pools": ["169.254.0.0/16"]}, "overlaps 169.254.0.0/16"),
+        ({"ingress_subnet": "169.0.0.0/8"}, "an IPv4 network from /8 to /29 is needed"),
         ({"address_pools": ["10.5.0.0/24"]}, "has no room for 2 more"),
     ],
 )
@@ -206,6 +210,17 @@ def test_refusals_change_nothing(change, why) -> None:
         assert swarm.store.index == before
 
     in_swarm(story, ["192.168.1.0/24"])
+
+
+def test_a_pool_must_have_room_for_the_tasks_of_the_networks_that_move() -> None:
+    async def story(swarm: Swarm) -> None:
+        await swarm.create_service()
+        for number in range(6):
+            await swarm.start(f"t{number}")
+        with pytest.raises(FlotaError, match="has no room for 4 more /29"):
+            await swarm.change(address_pools=["10.5.0.0/28"], subnet_length=29)
+
+    in_swarm(story)
 
 
 def test_fixed_addresses_and_older_workers_prevent_it() -> None:
