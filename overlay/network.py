@@ -395,6 +395,11 @@ class Network:
         if task is not None:
             await self._ports_in_force(task)
 
+    async def discard(self, network_ids: Collection[str]) -> None:
+        """Remove networks that no task will use again, and the tunnels that only they needed. Raises OverlayError."""
+        await self._kernel.call(self._segments.discard, network_ids)
+        await self.encryption.program(self._wanted.in_use())
+
     async def _ports_in_force(self, task: Task) -> None:
         """Whoever starts or stops a container without a service relies on its ports at once."""
         if task.endpoint.ports and not task.service_id:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from flota.v1.audit_pb2_grpc import AuditAsyncStub
     from flota.v1.backups_pb2_grpc import BackupsAsyncStub
     from flota.v1.checks_pb2_grpc import NetworkChecksAsyncStub
+    from flota.v1.containers_pb2_grpc import ContainersAsyncStub
     from flota.v1.control_pb2_grpc import ControlAsyncStub
     from flota.v1.disks_pb2_grpc import NodeDisksAsyncStub
     from flota.v1.local_pb2 import InfoResponse
@@ -293,6 +294,15 @@ class Session:
         if self.remote:
             self.require_one_node()
         return AgentStub(self.channel)
+
+    @functools.cached_property
+    def containers(self) -> ContainersAsyncStub:
+        """The local worker's containers without a service, and its own networks."""
+        from flota.v1.containers_pb2_grpc import ContainersStub
+
+        if self.remote:
+            self.require_one_node()
+        return ContainersStub(self.channel)
 
     @contextmanager
     def typed_errors(self) -> Iterator[None]:

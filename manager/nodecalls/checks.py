@@ -8,7 +8,7 @@ from typing import Any
 
 from flota.base.background import TaskGroup
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.trials import failed_trials, ports_to_try, trial_networks, trials_of
+from flota.manager.nodecalls.trials import failed_trials, may_probe, ports_to_try, trial_networks, trials_of
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, NotFound, Unsupported
@@ -106,7 +106,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
 
         async def ask(node: Node, neighbour: Node) -> NetworkReport:
             request = CheckNetworksRequest(
-                nodes=[_checked(one) for one in targets if one.id != node.id],
+                nodes=[_checked(one) for one in targets if may_probe(node, one, cluster.spec.node_tunnels)],
                 trials=trials_of(node.id, trial, held),
                 ports=ports_to_try(self._store, node, neighbour),
             )

@@ -1,6 +1,6 @@
 """What nodes are asked to try during a network check: trial networks, and each other's published ports. Pure."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
 
 from flota.manager.allocator.networks import FIRST_VNI
@@ -9,7 +9,7 @@ from flota.manager.dispatcher.wan_nodes import vtep_of
 from flota.manager.store import ReadTables
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.network_options import ENCRYPTED_OPTION
-from flota.v1.node_reach import is_hidden, is_inside
+from flota.v1.node_reach import data_path_of, is_hidden, is_inside
 from flota.v1.objects_pb2 import Network, Node
 from flota.v1.types_pb2 import NodeTunnels, PortConfig
 
@@ -64,23 +64,43 @@ def failed_trials(held: Sequence[HeldTrial]) -> Iterator[CheckedTrial]:
             yield CheckedTrial(network_id=one.network_id, encrypted=one.network_id == _ENCRYPTED, error=one.error)
 
 
+def may_probe(node: Node, target: Node, tunnels: NodeTunnels.ValueType) -> bool:
+    """Whether the target's address leads to it from `node`: in another private network it is another machine's."""
+    if node.id == target.id or not data_path_of(target):
+        return False
+    has_keys = all(one.description.reach.HasField("key") for one in (node, target))
+    return _is_open(target, node) or (has_keys and tunnels == NodeTunnels.NODE_TUNNELS_REQUIRED)
+
+
+def _is_open(target: Node, to: Node) -> bool:
+    return bool(data_path_of(target)) and not is_hidden(target) and (is_inside(to) or not is_inside(target))
+
+
 def ports_to_try(tables: ReadTables, node: Node, neighbour: Node) -> list[CheckedPort]:
     """Those of its neighbour, unless they are in another private network; behind a router also its own."""
-    is_open = not is_hidden(neighbour) and (is_inside(node) or not is_inside(neighbour))
-    found = published_ports(tables, neighbour.id) if is_open and neighbour is not node else []
+    found = published_ports(tables, neighbour.id) if _is_open(neighbour, node) and neighbour is not node else []
     return found + (published_ports(tables, node.id) if is_hidden(node) else [])
 
 
 def published_ports(tables: ReadTables, node_id: str) -> list[CheckedPort]:
     """Some TCP ports that every address of this node should answer: one of each service first."""
-    found = []
+    found = set()
     for service in tables.services:
-        ports = [
-            port.published_port
-            for port in service.endpoint.ports
-            if (port.publish_mode, port.protocol) == (PortConfig.PUBLISH_MODE_INGRESS, PortConfig.PROTOCOL_TCP)
-            and not (port.host_address or port.interface)
-        ]
+        ports = _everywhere(service.endpoint.ports, PortConfig.PUBLISH_MODE_INGRESS)
         if ports and any(map(is_ready, tables.tasks.by("service", service.id))):
-            found += [(rank, port, service.spec.annotations.name) for rank, port in enumerate(ports)]
+            found |= {(rank, port, service.spec.annotations.name) for rank, port in enumerate(ports)}
+    for task in filter(is_ready, tables.tasks.by("node", node_id)):
+        ports = _everywhere(task.status.ports.ports, PortConfig.PUBLISH_MODE_HOST)
+        found |= {(rank, port, task.service_annotations.name) for rank, port in enumerate(ports)}
     return [CheckedPort(node_id=node_id, port=port, service=name) for _, port, name in sorted(found)[:MOST_PORTS]]
+
+
+def _everywhere(ports: Iterable[PortConfig], mode: PortConfig.PublishMode.ValueType) -> list[int]:
+    """The TCP ports of that mode that are not limited to one address or interface."""
+    return [
+        port.published_port
+        for port in ports
+        if (port.publish_mode, port.protocol) == (mode, PortConfig.PROTOCOL_TCP)
+        and 0 < port.published_port < 1 << 16
+        and not (port.host_address or port.interface)
+    ]

@@ -6,7 +6,7 @@ their subnet cannot collide, and they are in no store.
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
@@ -33,6 +33,7 @@ class Overlay(Protocol):
     def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None: ...
     async def attach(self, task: Task) -> object: ...
     async def detach(self, task_id: str) -> None: ...
+    async def discard(self, network_ids: Collection[str]) -> None: ...
     async def settled(self) -> None: ...
 
 
@@ -44,6 +45,8 @@ async def on_trial_networks(
     changes = [AssignmentChange(network=one) for one in request.networks]
     changes += [AssignmentChange(peer=one) for one in request.peers]
     async with AsyncExitStack() as stack:
+        # Other networks stay for a minute; these would hold WireGuard's ports, which the machine may need itself.
+        stack.push_async_callback(lambda: to_the_end(overlay.discard([one.id for one in request.networks])))
         overlay.apply(changes, complete=False)
         stack.callback(overlay.apply, [_removal(change) for change in changes], complete=False)
         own = [peer for peer in request.peers if peer.node_id == node_id]

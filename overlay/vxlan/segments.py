@@ -341,6 +341,14 @@ class Segments:
             self._spares.close()
         self._remove_unused(0.0 if at_once else self.linger)
 
+    def discard(self, network_ids: Iterable[str]) -> None:
+        """Remove these networks now, unless they have tasks."""
+        for network_id in self._unused.keys() & set(network_ids):
+            self._remove(network_id)
+        self._remove_unused()
+        if self._node.is_ready:
+            self._admit()
+
     def _require(self, network: Network, forwarding: Forwarding) -> None:
         if (in_lan := lan.lan_of(network)) is not None:
             # The LAN is there without us.

@@ -59,6 +59,8 @@ async def _findings(session: Session) -> list[Finding]:
     here.state = Path(info.state_directory or here.state)
     here.in_swarm = info.state not in (InfoResponse.STATE_INACTIVE, InfoResponse.STATE_ERROR)
     own += swarm.node(info, version_of("flota"))
+    if info.state in (InfoResponse.STATE_ACTIVE, InfoResponse.STATE_INACTIVE):
+        own += await network_checks.local_networks(session)
     if here.in_swarm:
         own += swarm.certificate(here.state / "identity", datetime.datetime.now(datetime.UTC))
         own += await swarm.managers_reached(peer.address for peer in info.managers)

@@ -13,7 +13,9 @@ from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.client.session import failure_of
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
+from flota.v1.containers_pb2 import ListBridgesRequest, ListContainersRequest
 from flota.v1.control_pb2 import GetClusterRequest, ListNetworksRequest, ListNodesRequest, ListTasksRequest
+from flota.v1.local_pb2 import AgentStatusRequest
 from flota.v1.network_options import is_encrypted
 from flota.v1.node_reach import data_path_of, tunnel_address_of
 
@@ -24,6 +26,8 @@ _AREA = "networks"
 # Wrong DNS answers may be out of date for a moment: check again, up to so many times.
 _TRIES = 3
 _PAUSE = 0.5
+# Seconds for a worker to list what it has.
+_LIST_LIMIT = 15.0
 
 
 async def of_all_nodes(session: Session) -> list[Finding]:
@@ -47,6 +51,21 @@ async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
         return [failure(_AREA, what, "are most managers up? flota node ls")]
     wrong = [Finding(_AREA, one.verdict, f"{one.area}: {one.what}", one.advice) for one in found if one.verdict != "ok"]
     return wrong or [ok(_AREA, f"checks passed: {len(found)} (on a manager, flota network doctor lists them)")]
+
+
+async def local_networks(session: Session) -> list[Finding]:
+    """What is wrong with the networks of this node alone, in a swarm or not; a failure if its worker is silent."""
+    try:
+        status = await session.agent.Status(AgentStatusRequest(with_address_ranges=True), timeout=_LIST_LIMIT)
+        networks = (await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)).networks
+        listed = await session.containers.ListContainers(ListContainersRequest(), timeout=_LIST_LIMIT)
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+            return []
+        what = f"the worker process does not answer: {failure_of(error, session.host)}"
+        return [failure("swarm", what, "journalctl -u flota says more; systemctl restart flota stops no container")]
+    used = {one.network_id for container in listed.containers for one in container.task.networks}
+    return list(subnets.of_this_node(networks, status.address_ranges, used))
 
 
 async def _of_this_node(session: Session) -> list[Finding]:

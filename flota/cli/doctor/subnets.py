@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.swarm_subnets import replacement, retired_addresses
-from flota.specs.subnets import collisions, overlap
+from flota.specs.subnets import collisions, overlap, subnets_of
 from flota.v1.address_ranges import parsed, ranges_of
+from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network, Node, Task
 
 AREA = "subnets"
@@ -30,6 +31,23 @@ def subnets(
 def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
     """A subnet that a user asked for may overlap on purpose."""
     return (failure if is_movable else warning)(AREA, cause, remedy)
+
+
+def of_this_node(networks: Iterable[Network], address_ranges: Iterable[str], used: Container[str]) -> Iterator[Finding]:
+    """Networks of this node alone that collide with its addresses and routes. `used`: ids of those with containers."""
+    ranges = parsed(address_ranges)
+    for network in networks:
+        name, found = network.spec.annotations.name, overlap(subnets_of(network), ranges)
+        if found is None or is_in_lan(network.spec) or (name == "bridge" and network.id not in used):
+            continue
+        yield warning(
+            AREA,
+            f"subnet {found[0]} of this node's network {name} collides with {found[1]}, an address or route of this "
+            "node: containers on it cannot reach machines there",
+            "stop all containers on it, then start them: it moves by itself"
+            if name == "bridge"
+            else f"remove network {name}, and create it again without --subnet",
+        )
 
 
 def _left_behind(networks: Sequence[Network], nodes: Sequence[Node], tasks: Sequence[Task]) -> Iterator[Finding]:

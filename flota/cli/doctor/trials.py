@@ -19,6 +19,8 @@ def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool) -> It
             what = f"trial networks could not be tried there: {report.untried}"
             yield warning(f"node {names.node(report.node_id)}", what, "upgrade flota there, or check again")
     tunnelled = {(one.node_id, way.node_id) for one in reports for way in one.ways if is_tunnel_address(way.address)}
+    if len(reports) > 1 and not any(one.trials or one.untried for one in reports):
+        yield warning("plain networks", "no packets were sent over networks", "upgrade flota on the leader")
     for kind, encrypted in (("plain", False), ("encrypted", True)):
         tried = [(one.node_id, trial) for one in reports for trial in one.trials if trial.encrypted == encrypted]
         wrong = [(node_id, trial) for node_id, trial in tried if trial.error or trial.passes < trial.mtu]

@@ -1,6 +1,7 @@
 """A node joins from the swarm's own subnets, and the command that it is told mends that under running tasks."""
 
 import json
+import re
 from collections.abc import Callable
 
 import pytest
@@ -86,4 +87,5 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
         "plain networks: from w1 to m1, packets of more than 1350 bytes are lost, and tasks send 1450",
         "published ports: port 8080 of web on w1 does not answer m1",
     }
-    wait_until(lambda: "trialplain" not in w1.exec(["ls", "/run/flota/netns"]).stdout.split(), "the trial is over")
+    left = "ls /run/flota/netns /run/flota/tunnels/netns; ss -uln"
+    wait_until(lambda: not re.search("trial|:5182[01]", w1.exec(["sh", "-c", left], check=False).stdout), "no trial")

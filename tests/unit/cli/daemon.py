@@ -159,6 +159,9 @@ class Agent(local_pb2_grpc.AgentServicer):
         # What every image of a registry is for.
         self.platforms: list[Platform] = []
 
+    async def Status(self, request: Any, context: Any) -> local_pb2.AgentStatusResponse:
+        return local_pb2.AgentStatusResponse()
+
     async def ListImages(self, request: Any, context: Any) -> local_pb2.ListImagesResponse:
         return local_pb2.ListImagesResponse(images=self.images)
 
