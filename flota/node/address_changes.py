@@ -9,14 +9,17 @@ import asyncio
 import ipaddress
 import socket
 import struct
+import time
 from contextlib import suppress
 
 import structlog
 
 from flota.node import addresses, clone
-from flota.node.node import Node
+from flota.node.node import Move, Node
 from flota.node.process import ChildFailed
 from flota.v1.local_pb2 import InfoResponse
+from flota.v1.node_addresses import ORIGINAL_WITHIN
+from flota.v1.node_reach import is_hidden
 from flota.v1.process_pb2 import NodeRecord
 
 _log = structlog.get_logger("node")
@@ -24,8 +27,9 @@ _log = structlog.get_logger("node")
 _GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
 # Seconds in which a DHCP client has replaced an address, or put the same one back.
 _SETTLE = 0.2
-# Seconds between looks without news from the kernel: while an address is missing, and at DNS records and routes.
-_WHILE_MISSING, _OTHERWISE = 2.0, 30.0
+# Seconds between looks without news from the kernel: while an address is missing, after a move, and at DNS records and
+# routes.
+_WHILE_MISSING, _AFTER_MOVE, _OTHERWISE = 2.0, 5.0, 30.0
 
 
 class AddressWatch:
@@ -48,8 +52,9 @@ class AddressWatch:
                 # The first look finds what has changed since the daemon started.
                 self._news.set()
                 while True:
+                    pause = _WHILE_MISSING if self._is_missing else _AFTER_MOVE if self._move() else _OTHERWISE
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(_WHILE_MISSING if self._is_missing else _OTHERWISE):
+                        async with asyncio.timeout(pause):
                             await self._news.wait()
                     await asyncio.sleep(_SETTLE)
                     self._news.clear()
@@ -70,10 +75,18 @@ class AddressWatch:
         record = self._node.record
         if record is None:
             return
-        own = {*addresses.hosts(record), self._private} - {"", "0.0.0.0", "::"}
-        is_deleted = _HEADER.unpack_from(message)[1] == _DELETED
-        if self._is_missing or (is_deleted and any(ipaddress.ip_address(one).packed in message for one in own)):
+        if _HEADER.unpack_from(message)[1] == _DELETED:
+            watched = {*addresses.hosts(record), self._private}
+        else:
+            watched = {*addresses.hosts(move.former)} if (move := self._move()) else set()
+        watched -= {"", "0.0.0.0", "::"}
+        if self._is_missing or any(ipaddress.ip_address(one).packed in message for one in watched):
             self._news.set()
+
+    def _move(self) -> Move | None:
+        """The last one, while it may still be taken back."""
+        move = self._node.move
+        return move if move is not None and time.monotonic() < move.began + ORIGINAL_WITHIN else None
 
     async def _look(self) -> None:
         node = self._node
@@ -84,19 +97,34 @@ class AddressWatch:
         before, after = NodeRecord(), NodeRecord()
         before.CopyFrom(node.record)
         after.CopyFrom(before)
+        move = self._move()
+        is_back = move is not None and await addresses.returned(after, move.former, addresses.machine_interfaces)
         changed = await addresses.followed(after, addresses.machine_interfaces, node.other_managers())
         node.missing_addresses = await addresses.missing(after, addresses.machine_interfaces)
         private = await self._private_address(after)
         self._is_missing = bool(node.missing_addresses) or private is None
         # The worker listens on it.
         has_other_private = bool(private and self._private) and private != self._private
-        if changed or has_other_private:
+        if is_back or changed or has_other_private:
             async with node.lock:
                 if node.record != before:
                     self._news.set()
                     return
                 await take_addresses(node, after)
+                if changed and node.record is not None:
+                    node.move = Move(before, at_start=False)
+        elif move is not None and move.at_start:
+            await self._yield_to_original(move, before)
         self._private = self._private if private is None else private
+
+    async def _yield_to_original(self, move: Move, record: NodeRecord) -> None:
+        node = self._node
+        if reason := await clone.returned_original(node.identity, move.former, record):
+            async with node.lock:
+                if node.move is move and node.record is not None:
+                    # As on the disk that was copied: `swarm join` asks at the original's address again.
+                    node.record.CopyFrom(move.former)
+                    await node.become_clone(reason)
 
     async def _private_address(self, record: NodeRecord) -> str | None:
         """The machine's own address behind a NAT; empty without a NAT, None while it has lost that address."""
@@ -117,6 +145,8 @@ async def take_addresses(node: Node, record: NodeRecord, restart_manager: bool =
     if record is not node.record:
         node.record.CopyFrom(record)
     node.note_move(before)
+    if addresses.hosts(record) != addresses.hosts(before):
+        node.move = None
     node.missing_addresses = await addresses.missing(record, addresses.machine_interfaces)
     try:
         await node.save_record()
@@ -155,7 +185,8 @@ def faults(node: Node) -> list[InfoResponse.AddressFault]:
         )
         for host, (flag, interface) in node.missing_addresses.items()
     ]
-    if found or session is None or session.node.id != node.identity.node_id:
+    # Managers keep no address of a home network that another home has, too.
+    if found or session is None or session.node.id != node.identity.node_id or is_hidden(session.node):
         return found
     known = session.node.description.data_path_address or session.node.status.address
     if known != record.data_path_address and not _is_loopback(record.data_path_address):

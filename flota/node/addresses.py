@@ -295,9 +295,23 @@ async def followed(record: NodeRecord, interfaces: Interfaces, managers: Sequenc
             if new in same:
                 _replace(record, old, new)
     if record.advertise_name and not record.advertise_interface:
-        named = [host for host in await _look_up(record.advertise_name) if not _is_loopback(host)]
+        # One of the two queries may have failed.
+        same = [host for host in await _look_up(record.advertise_name) if (":" in host) == (":" in before[0])]
+        named = [host for host in same if not _is_loopback(host)]
         if named and before[0] not in named:
             _replace(record, before[0], named[0])
+    return hosts(record) != before
+
+
+async def returned(record: NodeRecord, former: NodeRecord, interfaces: Interfaces) -> bool:
+    """Go back to the addresses of `former` that their interfaces have again; True when there was one.
+
+    While a lease is renewed, a second address of the interface looks like the successor.
+    """
+    before = hosts(record)
+    for old, host, (_, field) in zip(hosts(former), before, _USES, strict=True):
+        if old != host and (name := getattr(former, field)) and await interface_with(old, interfaces) == name:
+            _replace(record, host, old)
     return hosts(record) != before
 
 

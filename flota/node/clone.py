@@ -1,8 +1,9 @@
 """A machine that was booted from a copy of another node's disk: how the daemon notices it, and what it says.
 
 The leader notices a second worker (manager/dispatcher/clones.py). The clone of an only manager would be its own leader,
-so a manager that is not at its stored address asks who answers there before it starts. A clone takes no part until it
-leaves, or `swarm join` says that it is the node after all: it would get the node whenever the original restarts.
+so a manager that is not at its stored address asks who answers there before it starts, and for some minutes after.
+A clone takes no part until it leaves, or `swarm join` says that it is the node after all: it would get the node
+whenever the original restarts.
 """
 
 import secrets
@@ -64,8 +65,21 @@ async def original_manager(identity: Identity | None, stored: NodeRecord) -> str
     if await addresses.interface_with(stored.advertise_address, addresses.machine_interfaces):
         return ""
     there = await who_answers(node_channel(identity, stored.advertise_address))
-    if there is None or there.node_id != identity.node_id:
+    return _reason(identity, stored) if there is not None and there.node_id == identity.node_id else ""
+
+
+async def returned_original(identity: Identity | None, former: NodeRecord, record: NodeRecord) -> str:
+    """The same while this machine's manager runs: the original may have booted later than its clone."""
+    if identity is None or not identity.is_manager or former.advertise_address == record.advertise_address:
         return ""
+    there = await who_answers(node_channel(identity, former.advertise_address))
+    # The former address may still lead to this machine, whose manager answers with the new one.
+    if there is None or (there.node_id, there.address) != (identity.node_id, former.advertise_address):
+        return ""
+    return _reason(identity, former)
+
+
+def _reason(identity: Identity, stored: NodeRecord) -> str:
     return (
         f"manager {identity.node_id} is running at {stored.advertise_address}, and this machine has a copy of its disk"
     )

@@ -60,6 +60,16 @@ class Programs:
     dashboard: list[str] = field(default_factory=lambda: program("flota.dashboard"))
 
 
+@dataclass(frozen=True)
+class Move:
+    """A change of addresses that the node has followed by itself, and may have to take back."""
+
+    former: NodeRecord
+    # Whether the daemon found it at its start, as that of a clone does.
+    at_start: bool
+    began: float = field(default_factory=time.monotonic)
+
+
 class Node:
     """See the module's docstring. `start` it, end it with `stop`."""
 
@@ -107,6 +117,7 @@ class Node:
         self._boot_id = ""
         # Whether its address or a manager's has changed since the daemon started, or the last `swarm join`.
         self.addresses_changed = False
+        self.move: Move | None = None
         # As `addresses.missing` found last.
         self.missing_addresses: dict[str, tuple[str, str]] = {}
         # Whether the reason is a missing unlock key.
@@ -196,7 +207,8 @@ class Node:
 
     async def _follow_interfaces(self, record: NodeRecord) -> None:
         before = copy.deepcopy(record)
-        await addresses.followed(record, addresses.machine_interfaces, self.other_managers())
+        if await addresses.followed(record, addresses.machine_interfaces, self.other_managers()):
+            self.move = Move(before, at_start=True)
         self.note_move(before)
         # Earlier releases have not noted all of them.
         await addresses.note_interfaces(record, addresses.machine_interfaces)
@@ -214,7 +226,7 @@ class Node:
             self.addresses_changed = True
             _log.warning("this node's address has changed", address=new[0], data_path=new[1], was=old[0])
         if old[0] != new[0]:
-            self.record.former_address, self.record.moved_at = old[0], int(time.time())
+            self.record.moved_at = int(time.time())
 
     async def become_clone(self, reason: str) -> None:
         """Another machine is this node: take no part, also after a restart. The swarm's tasks end here; data stays."""
@@ -228,7 +240,7 @@ class Node:
             _log.warning("cannot store that this machine is a clone", reason=str(error))
         await self.manager.stop()
         self.clone, self.trouble = (self.identity, self.record), clone.trouble(reason)
-        self.record = self.identity = self.session = None
+        self.record = self.identity = self.session = self.move = None
         await self.run_outside_cluster()
 
     async def stop(self) -> None:
@@ -456,7 +468,7 @@ class Node:
 
     def forget(self) -> None:
         """This machine is in no cluster."""
-        self.record = self.identity = self.session = self.clone = None
+        self.record = self.identity = self.session = self.clone = self.move = None
         self.trouble = self.signing_error = self.manager_trouble = ""
         self.locked = self.key_exposed = self._keys_locked = self.addresses_changed = False
         self.keys, self.missing_addresses = Keys(), {}

@@ -89,8 +89,6 @@ class Local(local_pb2_grpc.LocalServicer):
             answer.node_id, answer.cluster_id, answer.role = identity.node_id, identity.cluster_id, identity.role
             answer.node_address = record.advertise_address.rpartition(":")[0].strip("[]")
             answer.managers.extend(record.managers)
-            if not record.advertise_name:
-                answer.former_address, answer.moved_at = record.former_address, record.moved_at
             answer.docker_address = node.docker_address
         answer.address_faults.extend(faults(node))
         answer.is_clone = node.clone is not None

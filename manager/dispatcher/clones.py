@@ -4,6 +4,9 @@ A machine that asks for a node's session, and is not the one that had it last, i
 machine is known to be gone, and is a clone if that one goes on sending heartbeats. A clone stops for good
 (node/clone.py), so the verdict needs proof. Two heartbeats after the claim are proof: a worker has one heartbeat under
 way at a time, so the second was sent after the claim had arrived, however long messages were queued.
+
+A clone that comes while the original is off or cut off gets the node. If the original returns soon, it takes the node
+back, and the clone is a claimant again.
 """
 
 from dataclasses import dataclass, field
@@ -12,6 +15,7 @@ from typing import NamedTuple
 from flota.manager.clock import seconds
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
+from flota.v1.node_addresses import ORIGINAL_WITHIN
 from flota.v1.objects_pb2 import Node, NodeDescription
 from flota.v1.types_pb2 import NodeState
 
@@ -50,6 +54,26 @@ class _Contest:
     claims: dict[Machine, _Claim] = field(default_factory=dict)
     # Address → when it was last heard of.
     clones: dict[str, float] = field(default_factory=dict)
+    # Machines that had the node → when they lost it to another one; the earliest first.
+    displaced: dict[Machine, float] = field(default_factory=dict)
+
+    def give_back(self, claimant: Machine, holder: Machine) -> bool:
+        """Whether the claimant had the node before the holder; then all that came after it are forgotten."""
+        for place, earlier in enumerate(self.displaced):
+            has_run_on = earlier.boot_id == claimant.boot_id and not _differ(earlier.address, claimant.address)
+            # Machines are mostly switched off to be cloned; then only the address tells which one is the original.
+            is_at_home = _differ(earlier.boot_id, holder.boot_id) and earlier.address == claimant.address
+            if has_run_on or (is_at_home and _differ(holder.address, claimant.address)):
+                self.displaced = dict(list(self.displaced.items())[:place])
+                self.claims.clear()
+                return True
+        return False
+
+    def hand_over(self, holder: Machine, now: float) -> None:
+        """Another machine gets the node. Claims against the holder say nothing about that one."""
+        self.claims.clear()
+        if len(self.displaced) < _MOST_PER_NODE:
+            self.displaced[holder] = now
 
 
 class Clones:
@@ -69,7 +93,7 @@ class Clones:
         last = Machine(*live.machine) if live is not None else Machine.of(node.description)
         rebooted = _differ(last.boot_id, claimant.boot_id)
         moved = _differ(last.address, claimant.address)
-        if not (rebooted or moved):
+        if not (rebooted or moved) or self._contest(node.id, now).give_back(claimant, last):
             return
         claim = self._claim(node.id, claimant, live, now)
         name, there = node.description.hostname or node.id, last.address or node.status.address
@@ -89,8 +113,7 @@ class Clones:
                 f"node {name} may still be running at {there}: waiting to see whether it has moved here, or this "
                 "machine is a clone of it"
             )
-        # Claims against the last machine say nothing about this one.
-        self._contests[node.id].claims.clear()
+        self._contests[node.id].hand_over(last, now)
 
     def report(self, node_id: str, address: str, now: float) -> None:
         """A clone of the node runs at this address."""
@@ -120,6 +143,7 @@ class Clones:
         contest = self._contests.setdefault(node_id, _Contest())
         contest.claims = {who: claim for who, claim in contest.claims.items() if claim.last > now - _REMEMBERED}
         contest.clones = {where: last for where, last in contest.clones.items() if last > now - _REMEMBERED}
+        contest.displaced = {who: when for who, when in contest.displaced.items() if when > now - ORIGINAL_WITHIN}
         return contest
 
 

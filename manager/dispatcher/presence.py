@@ -43,6 +43,8 @@ UNKNOWN_GRACE = 2 * GRACE
 LEADER_FOUND_WITHIN = 30.0
 # Seconds for which a node that announced a restart is waited for.
 RESTART_WITHIN = 300.0
+# Seconds in which an operator tells the nodes where the managers are, when all of these have new addresses.
+TOLD_WITHIN = 300.0
 # Seconds between two counts of the silent nodes.
 _COUNT_EVERY = 0.25
 # Seconds between any two nodes' heartbeats, at least: 250 a second are an eighth of a core, and enough.
@@ -63,6 +65,7 @@ JITTER = 0.1
 SESSIONS_PER_WINDOW = 10
 WINDOW = 8.0
 
+_NOT_TOLD = "it was not heard of since the managers have new addresses"
 _MISSING = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
 
 
@@ -127,6 +130,7 @@ class Presence:
         self._lost: deque[float] = deque()
         self._managers_due = math.inf
         self._suspicion = Suspicion()
+        self._told_by = -math.inf
         # Nodes that have a turn, whether a node has returned since they were looked at, and the last count.
         self._doubted: dict[str, _Node] = {}
         self._doubted_returned, self._looked_at_doubted = False, -math.inf
@@ -161,6 +165,14 @@ class Presence:
         self.missing -= _is_missing(node)
         node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
         self._put(session.node_id, node, now + RESTART_WITHIN)
+
+    def wait_for_unheard(self, until: float) -> None:
+        """Nodes that this leader has not heard of cannot know where it is: they get no stand-ins before `until`."""
+        self._told_by = until
+        for node_id, node in self._nodes.items():
+            if node.loss is not None and node.expected > -math.inf and node.loss.replace_after < until:
+                node.loss = node.loss._replace(replace_after=until)
+                self._changed(node_id, node.state, _NOT_TOLD)
 
     def loss(self, node_id: str) -> Loss | None:
         """None unless the node is DOWN because it is silent."""
@@ -335,6 +347,8 @@ class Presence:
         else:
             self._doubted.pop(node_id, None)
             node.turn = None
+        if is_new and self._told_by > now:
+            replace_after, reason = max(replace_after, self._told_by), _NOT_TOLD
         counts = not (is_new or node.restarts or node.turn is not None)
         node.loss, node.deadline = Loss(max(node.heard, node.quiet, node.expected), replace_after, counts), now
         self._down(node_id, node, reason)
@@ -373,10 +387,11 @@ class Presence:
             return
         self._suspicion.end()
         doubted, self._doubted = self._doubted, {}
+        latest = max(now + LEADER_FOUND_WITHIN, self._told_by)
         for node_id, node in doubted.items():
             node.turn = None
-            if node.loss is not None and node.loss.replace_after > now + LEADER_FOUND_WITHIN:
-                node.loss = node.loss._replace(replace_after=now + LEADER_FOUND_WITHIN)
+            if node.loss is not None and node.loss.replace_after > latest:
+                node.loss = node.loss._replace(replace_after=latest)
                 self._changed(node_id, node.state, "its heartbeats failed to come")
 
     def _until(self, node: _Node, now: float) -> float:

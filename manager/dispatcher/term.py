@@ -26,7 +26,7 @@ from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.namesakes import Namesakes
 from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
 from flota.manager.dispatcher.outbox import Outbox, gap
-from flota.manager.dispatcher.presence import RESTART_WITHIN, Presence
+from flota.manager.dispatcher.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.status import StatusWriter, Update
@@ -37,6 +37,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailab
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImages
+from flota.v1.node_addresses import node_address
 from flota.v1.objects_pb2 import Cluster, FloatingAddress, Node, NodeDescription, NodeUsage, Task
 from flota.v1.specs_pb2 import ClusterSpec
 from flota.v1.store_pb2 import StoreAction
@@ -79,6 +80,8 @@ class Term:
         self._presence = Presence(rng, self._moved, own_node_id, unreachable)
         self._own_node_id = own_node_id
         self._clones = Clones()
+        # Of the managers that were heard of: when each got its present address, in wall seconds.
+        self._moved_at: dict[str, int] = {}
         self._namesakes = Namesakes(store, clock)
         # How full each node is, as its last heartbeat said.
         self.usage: dict[str, NodeUsage] = {}
@@ -150,12 +153,17 @@ class Term:
         self._check_claim(node, machine, caller.address)
         session, replaced = self._presence.open(node.id, request.session_id, self._time())
         session.machine = machine
+        if node.role == NodeRole.NODE_ROLE_MANAGER:
+            self._moved_at[node.id] = request.description.moved_at
+            left = min(self._moved_at.values()) + TOLD_WITHIN - self._clock.now()
+            self._presence.wait_for_unheard(self._time() + min(left, TOLD_WITHIN))
         if replaced is not None:
             if replaced.id == session.id and replaced.outbox is not None:
                 session.outbox, replaced.outbox = replaced.outbox, None
             replaced.end(FailedPrecondition("another session of this node took this one's place"))
         description = request.description if request.HasField("description") else None
-        self._nodes.want(node.id, Wish(NodeState.NODE_STATE_READY, "", description, _address_of(caller, node) or None))
+        address = _address_of(caller, node, request.description)
+        self._nodes.want(node.id, Wish(NodeState.NODE_STATE_READY, "", description, address or None))
         REGISTRATIONS.inc()
         return session
 
@@ -512,9 +520,12 @@ def _registries(settings: ClusterSpec | SessionMessage) -> tuple[list[str], list
     return list(settings.registry_mirrors), list(settings.insecure_registries)
 
 
-def _address_of(caller: Caller, node: Node) -> str:
+def _address_of(caller: Caller, node: Node, description: NodeDescription) -> str:
     """The address that managers see the node at; not loopback, over which a manager's own worker may connect."""
     address = caller.address
     if address.startswith("127.") or address in ("", "::1"):
-        return node.manager_status.address.rpartition(":")[0].strip("[]") or address
+        advertised = node.manager_status.address.rpartition(":")[0].strip("[]")
+        # A manager may advertise a DNS name, which Debian resolves to loopback on the machine itself.
+        own = node_address(advertised) or node_address(description.data_path_address)
+        return own if advertised and own else address
     return address

@@ -118,6 +118,7 @@ def describe(
         tls_info=_tls_info(identity) if identity is not None else None,
         data_path_address=config.data_path_address,
         boot_id=config.boot_id,
+        moved_at=config.moved_at,
         volumes=volumes,
         tunnel_keys=tunnel_keys,
         wireguard=wireguard,

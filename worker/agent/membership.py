@@ -154,6 +154,8 @@ class Membership:
         try:
             await self._keep_sessions()
         finally:
+            # Tasks outlive a membership when the node's address changes, and must not wait for its session.
+            self._connected = False
             await cancel(*self._retired)
 
     async def _keep_sessions(self) -> None:

@@ -23,23 +23,45 @@ def own_address(info: InfoResponse) -> Iterator[Finding]:
         yield ok("address", f"{info.node_address}, as the managers know it")
 
 
-def left_behind(info: InfoResponse, nodes: Sequence[Node]) -> Iterator[Finding]:
-    """Nodes that have been away since the only manager, this node, got another address."""
+def left_behind(nodes: Sequence[Node]) -> Iterator[Finding]:
+    """Nodes that have been away since all managers got other addresses."""
     from flota.v1.types_pb2 import NodeRole, NodeState
 
-    if not info.former_address or [one.id for one in nodes if one.role == NodeRole.NODE_ROLE_MANAGER] != [info.node_id]:
-        return
-    away = [one for one in nodes if one.status.state != NodeState.NODE_STATE_READY and one.id != info.node_id]
-    names = [
-        one.description.hostname or one.id for one in away if one.status.since.seconds < info.moved_at + _FOUND_DOWN
+    ready = [one for one in nodes if one.status.state == NodeState.NODE_STATE_READY]
+    managers = [one for one in ready if one.role == NodeRole.NODE_ROLE_MANAGER]
+    moved_at = min((one.description.moved_at for one in managers), default=0)
+    silent = [
+        one
+        for one in nodes
+        if one.status.state == NodeState.NODE_STATE_UNKNOWN or one.status.HasField("silent_since")
+        if abs(one.status.since.seconds - moved_at) < _FOUND_DOWN
     ]
-    if names:
+    if moved_at and silent:
+        names = ", ".join(sorted(one.description.hostname or one.id for one in silent))
         yield failure(
             "address",
-            f"this manager has moved from {info.former_address} to {info.node_address}; not back since: "
-            f"{', '.join(sorted(names))}",
-            f"on each of them: flota swarm join {info.node_address}",
+            f"the managers have new addresses; not back since: {names}",
+            f"on each of them: flota swarm join {managers[0].manager_status.address.removesuffix(':2377')}",
         )
+
+
+def misadvertised(nodes: Iterable[Node]) -> Iterator[Finding]:
+    """Nodes that advertise an address that is neither on an interface nor the one that managers see them at."""
+    from flota.v1.node_addresses import node_address
+    from flota.v1.node_reach import is_private
+
+    for node in nodes:
+        told, seen = node_address(node.description.data_path_address), node_address(node.status.address)
+        if not (node.description.reach.translated and told and seen) or told == seen:
+            continue
+        # Managers in the same cloud network see the private address of a node behind a NAT.
+        if is_private(told) or not is_private(seen):
+            yield warning(
+                "address",
+                f"{node.description.hostname or node.id} advertises {told}, which none of its interfaces has, and the "
+                f"managers see it at {seen}",
+                f"unless {told} leads there, too, run on it: flota swarm join --advertise-addr {seen} MANAGER",
+            )
 
 
 def clones(nodes: Iterable[Node]) -> Iterator[Finding]:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from flota.cli.doctor.addresses import clones, left_behind, namesakes, own_address
+from flota.cli.doctor.addresses import clones, left_behind, misadvertised, namesakes, own_address
 from flota.cli.doctor.backups import backup_findings
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.managers import stuck_managers
@@ -129,7 +129,8 @@ async def cluster(session: Session) -> list[Finding]:
     return [
         *nodes_found(nodes),
         *await stuck_managers(session, nodes),
-        *left_behind(await session.info(), nodes),
+        *left_behind(nodes),
+        *misadvertised(nodes),
         *clones(nodes),
         *namesakes(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], routed),

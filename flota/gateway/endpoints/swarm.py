@@ -53,12 +53,14 @@ async def init(call: Call) -> web.StreamResponse:
 async def join(call: Call) -> web.StreamResponse:
     """Join a cluster."""
     given = await call.body()
+    # Docker's client always sends its default, which must not open a member that listens on one address.
+    listen = "" if given.text("ListenAddr") == "0.0.0.0:2377" else given.text("ListenAddr")
     await call.backend.local.Join(
         JoinRequest(
             token=given.text("JoinToken"),
             addresses=given.texts("RemoteAddrs"),
             advertise_address=given.text("AdvertiseAddr"),
-            listen_address=given.text("ListenAddr"),
+            listen_address=listen,
             data_path_address=given.text("DataPathAddr"),
             availability=given.choice("Availability", NodeAvailability),
         )

@@ -432,8 +432,6 @@ class InfoResponse(_message.Message):
     DOCKER_ADDRESS_FIELD_NUMBER: _builtins.int
     ADDRESS_FAULTS_FIELD_NUMBER: _builtins.int
     IS_CLONE_FIELD_NUMBER: _builtins.int
-    FORMER_ADDRESS_FIELD_NUMBER: _builtins.int
-    MOVED_AT_FIELD_NUMBER: _builtins.int
     state: Global___InfoResponse.State.ValueType
     node_id: _builtins.str
     cluster_id: _builtins.str
@@ -452,9 +450,6 @@ class InfoResponse(_message.Message):
     """host:port of Docker's API for users' certificates; empty: it is not served here."""
     is_clone: _builtins.bool
     """This machine runs a copy of another node's disk, and takes no part; `error` says more."""
-    former_address: _builtins.str
-    """As in NodeRecord; empty for a node that is called by a DNS name."""
-    moved_at: _builtins.int
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]: ...
     @_builtins.property
@@ -486,12 +481,10 @@ class InfoResponse(_message.Message):
         docker_address: _builtins.str = ...,
         address_faults: _abc.Iterable[Global___InfoResponse.AddressFault] | None = ...,
         is_clone: _builtins.bool = ...,
-        former_address: _builtins.str = ...,
-        moved_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "former_address", b"former_address", "images", b"images", "is_clone", b"is_clone", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "moved_at", b"moved_at", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_faults", b"address_faults", "cluster_id", b"cluster_id", "containers_running", b"containers_running", "description", b"description", "docker_address", b"docker_address", "error", b"error", "images", b"images", "is_clone", b"is_clone", "managers", b"managers", "metrics_addresses", b"metrics_addresses", "node_address", b"node_address", "node_id", b"node_id", "role", b"role", "runtime", b"runtime", "runtime_version", b"runtime_version", "state", b"state", "state_directory", b"state_directory", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,6 +1,8 @@
 """Machines that get other addresses, join again, or are cloned, with real containers."""
 
+import json
 import shutil
+import subprocess
 
 import pytest
 
@@ -101,10 +103,14 @@ def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> No
     m1.exec(["sh", "-c", f"ip address del {m1.address}/24 dev eth0; {adding}"])
     wait_until(lambda: f"address {m1.address} is gone from eth0" in doctor(m1), "doctor names the address")
     assert "flota swarm join NEW_ADDRESS" in doctor(w1)
-    m1.flota("swarm", "join", "--advertise-addr", first, first)
+    m1.flota("swarm", "join", "--advertise-addr", first, "--listen-addr", first, first)
     w1.flota("swarm", "join", first)
     assert nodes(m1) == [f"m1 Ready {first}", f"w1 Ready {w1.address}"]
     assert f"{first}, as the managers know it" in doctor(m1)
+    # What `docker swarm join` sends when no address to listen on is given.
+    body = json.dumps({"RemoteAddrs": [first], "ListenAddr": "0.0.0.0:2377"})
+    m1.exec(["curl", "-s", "--unix-socket", "/run/flota/docker.sock", "--json", body, "http://flota/swarm/join"])
+    assert first in m1.exec(["ss", "-Htln", "sport", "2377"]).stdout
 
 
 @pytest.mark.soak
@@ -135,3 +141,36 @@ def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) 
     assert nodes(m1) == [f"m1 Ready {m1.address}", f"w1 Ready {lab.nodes['w1'].address}", f"w2 Ready {moved}"]
     assert nodes(m1, "{{.Labels}}")[2] == "disk=ssd"
     assert (server(original), server(clone)) == (process, "")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("of", ["w1", "m1"])
+def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> None:
+    lab: Lab = make_lab(1, 2, heartbeat=1)
+    m1, original, clone = lab.nodes["m1"], lab.nodes[of], lab.nodes["w2"]
+    serve(m1, original)
+    lab.kill("w2")
+    lab.kill(of)
+    shutil.rmtree(clone.disk / "flota")
+    subprocess.run(["cp", "-a", original.disk / "flota", clone.disk], check=True)
+    lab.start("w2")
+    leader = clone if of == "m1" else m1
+    wait_until(lambda: nodes(leader).count(f"w2 Ready {clone.address}") == 1, "the clone is the node", step=0.5)
+    lab.start(of)
+    wait_until(lambda: "is a clone and takes no part" in doctor(clone), "the clone knows", step=1)
+    wait_until(lambda: f"{of} Ready {original.address}" in nodes(m1), "the original is the node", step=0.5)
+    wait_until(lambda: server(original) and not server(clone), "the task runs on the original alone", step=0.5)
+    assert "is a clone" in clone.exec(["flota", "swarm", "join", m1.address], check=False).stderr
+
+
+@pytest.mark.soak
+def test_a_second_address_stands_in_only_until_the_nodes_own_is_back(make_lab) -> None:
+    lab: Lab = make_lab(1, 1)
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    process = serve(m1, w1)
+    w1.exec(["sh", "-c", f"ip address add 192.0.2.5/24 dev eth0; ip address del {w1.address}/24 dev eth0"])
+    wait_until(lambda: w1.flota("info", "--format", "{{.Swarm.NodeAddr}}").strip() == "192.0.2.5", "it moves")
+    w1.exec(["ip", "address", "add", f"{w1.address}/24", "dev", "eth0"])
+    wait_until(lambda: w1.flota("info", "--format", "{{.Swarm.NodeAddr}}").strip() == w1.address, "it moves back")
+    wait_until(lambda: answers(w1, m1.address), "the task answers through the manager")
+    assert server(w1) == process

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.cli.doctor import managers, network, subnets, swarm, trials
+from flota.cli.doctor import addresses, managers, network, subnets, swarm, trials
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, CheckedWay, NetworkReport
 from flota.v1.objects_pb2 import Cluster, ManagerStatus, Network, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
@@ -101,3 +101,50 @@ def test_an_unreachable_manager_and_a_silent_node_fail_although_the_quorum_is_sa
     assert ("failure", "no longer heard by the managers: m4") in said(swarm.nodes_found(nodes))
     nodes[4].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
     assert "failure" not in dict(said(swarm.nodes_found(nodes)))
+
+
+def test_an_earlier_leader_that_tries_nothing_is_never_well() -> None:
+    [found] = trials.trials([NetworkReport(node_id="a"), NetworkReport(node_id="b")], NAMES, False)
+    assert (found.verdict, found.advice) == ("warning", "upgrade flota on the leader")
+
+
+def test_only_nodes_that_fell_silent_when_the_managers_moved_are_left_behind() -> None:
+    m1, m2, silent, left, long_dead = nodes = [node(name) for name in ("m1", "m2", "silent", "left", "long-dead")]
+    m1.manager_status.address, m1.description.moved_at = "192.0.2.9:2378", 1000
+    for one in (silent, left, long_dead):
+        one.status.state, one.status.since.seconds = NodeState.NODE_STATE_DOWN, 1006
+    silent.status.silent_since.seconds = 1000
+    long_dead.status.since.seconds = long_dead.status.silent_since.seconds = 5
+    assert not list(addresses.left_behind(nodes))
+    m2.description.moved_at = 1001
+    [found] = addresses.left_behind(nodes)
+    assert (found.what.rpartition(": ")[2], found.advice) == (
+        "silent",
+        "on each of them: flota swarm join 192.0.2.9:2378",
+    )
+
+
+@pytest.mark.parametrize(
+    ("told", "seen", "is_named"),
+    [
+        ("203.0.113.1", "203.0.113.1", False),
+        ("203.0.113.1", "10.0.0.2", False),
+        ("203.0.113.1", "203.0.113.9", True),
+        ("10.0.0.22", "10.0.0.2", True),
+    ],
+)
+def test_an_advertised_address_that_the_node_does_not_have(told, seen, is_named) -> None:
+    one = node("w1", seen)
+    one.description.data_path_address, one.description.reach.translated = told, True
+    assert [f"--advertise-addr {seen} " in found.advice for found in addresses.misadvertised([one])] == [
+        True
+    ] * is_named
+
+
+@pytest.mark.parametrize(("name", "used", "count"), [("bridge", (), 0), ("bridge", ("n",), 1), ("mine", (), 1)])
+def test_networks_of_one_node_that_collide(name, used, count) -> None:
+    local = Network(id="n")
+    local.spec.annotations.name = name
+    local.ipam.add(subnet="172.17.0.0/16")
+    assert len(list(subnets.of_this_node([local], ["172.16.0.0/12"], used))) == count
+    assert not list(subnets.of_this_node([local], ["172.16.0.0/16"], used))

@@ -88,3 +88,39 @@ def test_a_late_heartbeat_lets_in_the_machine_that_has_moved_but_not_another() -
     live.machine = Machine.of(ORIGINAL)
     assert waited(node, Machine("a", "10.1.0.2"), live, overdue=True) == 0
     assert waited(node, Machine("b", "10.1.0.2"), live, overdue=True) == 99
+
+
+@pytest.mark.parametrize(
+    ("clone", "original"),
+    [(("b", "10.1.0.2"), "a"), (("b", "10.1.0.2"), "c"), (("b", "10.1.0.1"), "a"), (("a", "10.1.0.2"), "a")],
+    ids=["it was cut off", "it was switched off to be cloned", "both have one address", "copied while it ran"],
+)
+async def test_an_original_that_returns_takes_the_node_back(swarm: Swarm, clone, original) -> None:
+    first = await (await swarm.node("w1")).connect(ORIGINAL)
+    await first.end_session()
+    await swarm.until(lambda: swarm.state("w1") == DOWN)
+    told = NodeDescription(hostname="db", boot_id=clone[0], data_path_address=clone[1])
+    await swarm.agent("w1").connect(told)
+    back = await swarm.agent("w1").connect(NodeDescription(boot_id=original, data_path_address="10.1.0.1"))
+    for _ in range(2):
+        with pytest.raises(Unavailable):
+            await swarm.agent("w1").connect(told)
+        await back.heartbeat()
+    with pytest.raises(AlreadyExists):
+        await swarm.agent("w1").connect(told)
+
+
+@pytest.mark.parametrize(
+    ("moved", "claimant", "when"),
+    [
+        (Machine("b", "10.1.0.2"), Machine("a", "10.1.0.1"), 301),
+        (Machine("a", "10.1.0.2"), Machine("c", "10.1.0.1"), 1),
+    ],
+    ids=["after minutes", "the node has moved while it ran"],
+)
+def test_the_former_address_gives_no_right_to_the_node(moved: Machine, claimant: Machine, when: int) -> None:
+    clones, node, live = Clones(), Node(id="w1", description=ORIGINAL), Session("w1", "s")
+    node.status.state, live.machine = DOWN, moved
+    clones.check(node, moved, moved.address, None, False, 0, 0)
+    with pytest.raises(Unavailable):
+        clones.check(node, claimant, claimant.address, live, False, when, when)

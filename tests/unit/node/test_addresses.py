@@ -2,12 +2,15 @@
 
 import socket
 from collections.abc import Sequence
+from types import SimpleNamespace
 
 import pytest
 
 from flota.node import addresses
+from flota.node.address_changes import faults
 from flota.node.addresses import Interface
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
+from flota.v1.dispatcher_pb2 import SessionMessage
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.process_pb2 import NodeRecord
 
@@ -266,3 +269,31 @@ async def test_a_member_that_is_given_a_nats_address_no_longer_follows_its_inter
     await addresses.change(record, InitRequest(advertise_address="203.0.113.5"), interfaces=having(ETH0))
     assert addresses.hosts(record) == ["203.0.113.5", "203.0.113.5", "192.0.2.2"]
     assert await addresses.missing(record, having(ETH0)) == {}
+
+
+async def test_an_address_that_returns_is_preferred_to_the_one_that_stood_in() -> None:
+    former, record = record_at("192.0.2.2"), record_at("192.0.2.2")
+    second, both = Interface("eth0", "", ("10.17.0.5",)), Interface("eth0", "", ("10.17.0.5", "192.0.2.2"))
+    assert await addresses.followed(record, having(second))
+    assert not await addresses.returned(record, former, having(second, Interface("eth1", "", ("192.0.2.2",))))
+    assert await addresses.returned(record, former, having(both))
+    assert record == former
+
+
+async def test_a_name_is_not_followed_into_the_other_family(dns: dict[str, list[str]]) -> None:
+    record = record_at("203.0.113.5", advertise_name="m1.example", advertise_interface="", data_path_interface="")
+    dns["m1.example"] = ["2001:db8::5"]
+    assert not await addresses.followed(record, having(ETH0))
+
+
+@pytest.mark.parametrize(("is_at_home", "count"), [(True, 0), (False, 1)])
+def test_managers_need_not_know_the_address_that_a_node_has_behind_a_router(is_at_home: bool, count: int) -> None:
+    session = SessionMessage()
+    session.node.id, session.node.status.address = "w1", "203.0.113.9"
+    session.node.description.reach.local_address = "192.168.1.10"
+    session.node.description.reach.leads_to_managers = is_at_home
+    node = SimpleNamespace(
+        record=record_at("192.168.1.10"), session=session, identity=SimpleNamespace(node_id="w1"), operation="",
+        missing_addresses={}, other_managers=list,
+    )  # fmt: skip
+    assert len(faults(node)) == count

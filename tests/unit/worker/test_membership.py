@@ -131,6 +131,8 @@ async def test_it_is_told_what_to_run_and_of_changes(swarm: Swarm) -> None:
         await one.taken.until(lambda: not one.taken.keys)
         assert one.taken.completes == 1
         assert one.membership.connected
+    # A task that has crashed waits for the managers as long as there is a session.
+    assert not one.membership.connected
 
 
 async def test_what_managers_say_reaches_whoever_listens(swarm: Swarm) -> None:
