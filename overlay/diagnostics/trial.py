@@ -22,8 +22,8 @@ from flota.v1.checks_pb2 import CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
 from flota.v1.objects_pb2 import Task
 
-# Attempts beyond those of one probe: WireGuard may have a handshake to make first.
-_ROUNDS = 3
+# Probes of 1.2 s each. WireGuard repeats a handshake after 5.3 s, and the first may come before the peer listens.
+_ROUNDS, _ENCRYPTED_ROUNDS = 3, 6
 _SMALL = 64
 
 
@@ -104,7 +104,8 @@ def try_path(asked: CheckedTrial, run_directory: Path) -> CheckedTrial:
     found.CopyFrom(asked)
     try:
         with _inside(task_namespace(run_directory, asked.network_id)):
-            if any(probes.round_trip(asked.address, _SMALL) is not None for _ in range(_ROUNDS)):
+            rounds = _ENCRYPTED_ROUNDS if asked.encrypted else _ROUNDS
+            if any(probes.round_trip(asked.address, _SMALL) is not None for _ in range(rounds)):
                 found.passes = probes.largest(asked.address, asked.mtu)
     except OSError as error:
         found.error = str(error)
