@@ -32,12 +32,17 @@ def trial_networks(
         network.ipam.add(subnet=str(_SUBNET))
         request.networks.append(network)
         for host, node in enumerate(nodes, 1):
-            if network_id == _PLAIN or node.description.tunnel_keys:
+            if network_id == _PLAIN or (node.description.tunnel_keys and _holds_trials(node)):
                 endpoint = endpoint_of(node, vtep_of(node, tunnels))
                 peer = node_peer(network_id, node.id, endpoint, lambda one: one == _ENCRYPTED)
                 peer.addresses.append(f"{_SUBNET[host]}/{_SUBNET.prefixlen}")
                 request.peers.append(peer)
     return request
+
+
+def _holds_trials(node: Node) -> bool:
+    """A tunnel to an earlier release's worker would have no handshake, and count as broken. One release added both."""
+    return node.description.renumbers_networks
 
 
 def trials_of(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.nodecalls.trials import may_probe, published_ports
+from flota.manager.nodecalls.trials import may_probe, published_ports, trial_networks
 from flota.manager.store import LocalProposer, Store
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.types_pb2 import NodeTunnels, PortConfig, TaskState
@@ -44,3 +44,11 @@ async def test_ports_in_host_mode_are_tried_where_their_task_runs() -> None:
     task.status.ports.ports.add(published_port=81, publish_mode=PortConfig.PUBLISH_MODE_HOST, host_address="127.0.0.1")
     await store.update(lambda tx: tx.create(task))
     assert ([one.port for one in published_ports(store, "w1")], published_ports(store, "w2")) == ([8080], [])
+
+
+def test_no_trial_tunnel_leads_to_a_worker_of_an_earlier_release() -> None:
+    new, old = node("10.0.0.2", "10.0.0.2"), node("10.0.0.3", "10.0.0.3")
+    new.description.renumbers_networks = True
+    for one in (new, old):
+        one.description.tunnel_keys.add(port=51820)
+    assert [peer.node_id for peer in trial_networks([new, old]).peers if peer.tunnel_keys] == [new.id]
