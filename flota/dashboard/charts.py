@@ -60,7 +60,7 @@ def request_charts(points: Sequence[tuple[float, Requests]], now: float, far: bo
     return [
         _chart("Requests", _per_second, 1.0, {"": requests}, now, far),
         _chart("Errors", _per_second, 1.0, {"": errors}, now, far),
-        _chart("Latency", lambda value: f"{value:,.0f} ms", 10.0, {"": latency}, now, far),
+        _chart("Latency", lambda value: f"{value:,.0f} ms", 10.0, {"": latency}, now, far, beside=requests),
     ]
 
 
@@ -70,13 +70,20 @@ def replica_chart(points: Series, now: float, far: bool) -> Chart:
 
 
 def _chart(
-    title: str, form: Callable[[float], str], least: float, lines: Mapping[str, Series], now: float, far: bool
+    title: str,
+    form: Callable[[float], str],
+    least: float,
+    lines: Mapping[str, Series],
+    now: float,
+    far: bool,
+    beside: Series = (),
 ) -> Chart:
+    """`beside` is a neighbour's series, whose time axis it shares."""
     many, step = (FAR, FAR_STEP) if far else (NEAR, STEP)
     # In steps: between two, open pages need no update.
     now -= now % STEP
     # Just after its start, the dashboard scales the time axis to the data it has.
-    known = now - min((line[0][0] for line in lines.values() if line), default=now)
+    known = now - min((line[0][0] for line in (*lines.values(), beside) if line), default=now)
     span = min(many * step, max(12 * step, known))
     top = nice(max([least, *(value for line in lines.values() for _, value in line)]))
     curves = tuple(

@@ -87,6 +87,8 @@ def enter(browser: Browser, link: str, **look: object) -> Page:
     page.goto(link)
     page.get_by_role("button", name="Open the dashboard").click()
     page.wait_for_selector(".summary")
+    # Keys work once the scripts have run.
+    page.wait_for_load_state()
     return page
 
 

@@ -135,6 +135,17 @@ async def test_renewals_follow_the_server_s_advice(tmp_path: Path) -> None:
         assert leader.troubles == {}
 
 
+async def test_the_host_of_the_dashboard_gets_a_certificate(tmp_path: Path) -> None:
+    leader, routed = await Leader.of(), Cluster()
+    routed.CopyFrom(leader.store.cluster)
+    routed.spec.dashboard.port, routed.spec.dashboard.route = 8443, HOST
+    await leader.store.update(lambda tx: tx.update(routed))
+    with pebble(tmp_path / "pebble", 90 * DAY) as server:
+        await leader.configure(server)
+        await leader.settle()
+    assert leader.names == {"acme.account", f"acme.{HOST}"}
+
+
 async def test_another_server_takes_over_at_once_and_may_need_an_external_account(tmp_path: Path) -> None:
     leader = await Leader.of(HOST)
     binding = {"externalAccountBindingRequired": True, "externalAccountMACKeys": {"kid-1": HMAC_KEY}}

@@ -10,7 +10,8 @@ import pytest
 
 from flota.client import services
 from flota.dashboard import details, usage_file
-from flota.dashboard.figures import STEP, Figures
+from flota.dashboard.charts import request_charts
+from flota.dashboard.figures import STEP, Figures, Requests
 from flota.door.configuration import backend_name
 from flota.door.model import Target
 from flota.door.traffic import route_counters
@@ -36,6 +37,11 @@ def test_requests_are_counted_once_across_processes_of_the_front_door() -> None:
     assert details.figures(figures.lately("s", "a.test")) == ("17", "3 (17.6 %)", "20 ms")
     figures.forget({"s"})
     assert sum(one.requests for _, one in figures.requests("s", far=True)) == 17
+
+
+def test_latency_has_the_time_axis_of_the_requests() -> None:
+    points = [(600.0, Requests()), (990.0, Requests(2, 0, 0.1))]
+    assert len({chart.start for chart in request_charts(points, 1000, far=False)}) == 1
 
 
 def test_the_front_door_counts_by_route() -> None:
