@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, ConsoleMessage, Page, sync_playwright
 
 from flota.lab import Lab
 from tests.needs import require
@@ -124,7 +124,13 @@ def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int 
     page = context.new_page()
     errors: list[str] = []
     page.errors = errors  # type: ignore[attr-defined]
-    page.on("console", lambda said: errors.append(said.text) if said.type in ("error", "warning") else None)
+
+    def note(said: ConsoleMessage) -> None:
+        # Chromium drops its connections whenever another lab adds an interface to this machine; pages reconnect.
+        if said.type in ("error", "warning") and "ERR_NETWORK_CHANGED" not in said.text:
+            errors.append(said.text)
+
+    page.on("console", note)
     page.on("pageerror", lambda error: errors.append(str(error)))
     return page
 
