@@ -1,6 +1,7 @@
 """STATE/node.json on disk: read, replaced at once, removed. What stands in it: NodeRecord in process.proto.
 
-Fields that another release has written stay (base/stored.py).
+Fields that another release has written stay (base/stored.py). The first release refuses a record with fields that it
+does not know, and a node may go back to it: so later ones are in node.later, with the addresses that they belong to.
 
 During a join the record is called node.joining, until the membership is certain.
 """
@@ -14,6 +15,9 @@ from flota.base.stored import Unreadable, existing, json_text, read_json
 from flota.node.paths import CannotStart
 from flota.v1.process_pb2 import NodeRecord
 
+_LAST_OF_FIRST_RELEASE = NodeRecord.JOIN_ADDRESSES_FIELD_NUMBER
+_ADDRESSES = ("listenAddress", "advertiseAddress", "dataPathAddress")
+
 
 def load(path: Path) -> NodeRecord | None:
     """The record; None when this machine is in no cluster. Raises CannotStart."""
@@ -21,7 +25,9 @@ def load(path: Path) -> NodeRecord | None:
         document = read_json(path)
         if document is None:
             return None
-        return json_format.ParseDict(document, NodeRecord(), ignore_unknown_fields=True)
+        versions = (read_json(_later(path)) or {}).get("versions", [])
+        own = [one for one in versions if all(one.get(key) == document.get(key) for key in _ADDRESSES)]
+        return json_format.ParseDict(document | own[0] if own else document, NodeRecord(), ignore_unknown_fields=True)
     except (Unreadable, json_format.ParseError) as error:
         raise CannotStart(str(error) if isinstance(error, Unreadable) else f"{path} is damaged: {error}") from None
 
@@ -40,10 +46,21 @@ def store_joining(path: Path, record: NodeRecord) -> None:
 def _write(path: Path, record: NodeRecord) -> None:
     known = {field.json_name for field in NodeRecord.DESCRIPTOR.fields}
     strange = {name: value for name, value in existing(path).items() if name not in known}
+    fields = json_format.MessageToDict(record)
+    names = {field.json_name for field in NodeRecord.DESCRIPTOR.fields if field.number > _LAST_OF_FIRST_RELEASE}
+    later = {name: value for name, value in fields.items() if name in names or name in _ADDRESSES}
+    versions = existing(_later(path)).get("versions", [])
+    if versions[:1] != [later]:
+        # The version before stays, for a loss of power between the two files.
+        _replace(_later(path), json_text({"versions": [later, *versions[:1]]}))
+    _replace(path, json_text({name: value for name, value in fields.items() if name not in names}, before=strange))
+
+
+def _replace(path: Path, text: bytes) -> None:
     unfinished = _unfinished(path)
     descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
-        file.write(json_text(json_format.MessageToDict(record), before=strange))
+        file.write(text)
         file.flush()
         os.fsync(file.fileno())
     unfinished.rename(path)
@@ -64,13 +81,17 @@ def _joining(path: Path) -> Path:
     return path.with_suffix(".joining")
 
 
+def _later(path: Path) -> Path:
+    return path.with_suffix(".later")
+
+
 def _unfinished(path: Path) -> Path:
     return path.with_suffix(".new")
 
 
 def remove(path: Path) -> None:
     """This machine is in no cluster any longer."""
-    for one in (path, _joining(path), _unfinished(path)):
+    for one in (path, _joining(path), _later(path), _unfinished(path)):
         one.unlink(missing_ok=True)
     sync_directory(path.parent)
 

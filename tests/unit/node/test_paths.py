@@ -43,7 +43,7 @@ def test_a_record_is_kept_and_forgotten(tmp_path: Path) -> None:
     record = NodeRecord(advertise_address="192.0.2.2:2377", managers=[Peer(node_id="n1", address="192.0.2.1:2377")])
     records.store(file, record)
     assert records.load(file) == record
-    assert list(tmp_path.iterdir()) == [file]
+    assert set(tmp_path.iterdir()) == {file, file.with_suffix(".later")}
     # Power went while it was being replaced.
     file.with_suffix(".new").touch()
     records.remove(file)
@@ -81,3 +81,19 @@ def test_the_defaults_are_allowed() -> None:
     DaemonOptions().check()
     DaemonOptions(manager_metrics="", worker_metrics="[::1]:9", generic_resources=["gpu=2", "gpu=UUID1"]).check()
     DaemonOptions(insecure_registries=["registry", "registry:5000", "10.0.0.1:80", "[fd00::1]:5000"]).check()
+
+
+def test_later_fields_stay_out_of_the_record_and_belong_to_its_addresses(tmp_path: Path) -> None:
+    file = tmp_path / "node.json"
+    first, second = (NodeRecord(advertise_address=f"10.0.0.{n}:2377", advertise_name=f"m{n}.test") for n in (1, 2))
+    records.store(file, first)
+    before = file.read_text()
+    assert "m1.test" not in before, "the first release refuses fields that it does not know"
+    records.store(file, second)
+    assert records.load(file) == second
+    # The power failed between the two files.
+    file.write_text(before)
+    assert records.load(file) == first
+    # An earlier release has joined anew.
+    file.write_text(before.replace("10.0.0.1", "10.0.0.3"))
+    assert records.load(file) == NodeRecord(advertise_address="10.0.0.3:2377")
