@@ -124,11 +124,13 @@ async def _address_ranges(node: Node, record: NodeRecord) -> list[str]:
     """This machine's, and its advertised address, which no interface has behind NAT. Raises a FlotaError."""
     # The worker reads them: the daemon does without the overlay's modules.
     try:
-        status = await AgentStub(node.worker.channel).Status(
-            AgentStatusRequest(with_address_ranges=True), wait_for_ready=True
-        )
+        status = await AgentStub(node.worker.channel).Status(AgentStatusRequest(with_address_ranges=True))
     except grpc.aio.AioRpcError as error:
-        raise error_from(error) from None
+        if error.code() != grpc.StatusCode.UNAVAILABLE:
+            raise error_from(error) from None
+        # A worker that is away reports them with its session, and doctor names what collides.
+        _log.warning("cannot read this machine's addresses and routes", reason=error.details())
+        return reported([record.data_path_address])
     return reported([*status.address_ranges, record.data_path_address])
 
 

@@ -22,7 +22,9 @@ async def flota(daemon: Daemon, *argv: str) -> Ran:
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=ROOT,
     )  # fmt: skip
     out, err = await process.communicate()
-    return Ran(process.returncode or 0, out.decode(), err.decode())
+    # These daemons share the machine's hostname, and `node ls` warns of that.
+    said = [line for line in err.decode().splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
+    return Ran(process.returncode or 0, out.decode(), "".join(said))
 
 
 async def test_without_a_quorum_people_are_told_what_is_known_who_is_missing_and_what_to_do(
