@@ -10,7 +10,7 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport_service import Receiver
 from flota.rpc.errors import Unavailable
-from flota.v1.raft_pb2 import Entry, HardState, Member, RaftJoinResponse, RaftMessage, SnapshotMeta
+from flota.v1.raft_pb2 import Entry, HardState, Member, RaftCheckResponse, RaftJoinResponse, RaftMessage, SnapshotMeta
 from tests.simulation.raft.machine import Registers
 from tests.simulation.raft.threads import Loop
 
@@ -151,6 +151,19 @@ class Wire:
     def reachable(self, raft_id: int) -> bool:
         name = self._peers.get(raft_id)
         return name is not None and self.world.connected(self.name, name)
+
+    def address_of(self, raft_id: int) -> str:
+        return self._peers.get(raft_id, "")
+
+    def addresses(self, connected: bool = False) -> list[str]:
+        return [name for name in self._peers.values() if not connected or self.world.connected(self.name, name)]
+
+    async def ask(self, address: str) -> RaftCheckResponse | None:
+        await asyncio.sleep(0.002)
+        return RaftCheckResponse(node_id=address, address=address) if self.world.connected(self.name, address) else None
+
+    def redirect(self, raft_id: int, address: str) -> None:
+        assert address == self._peers.get(raft_id, address), "no member changes its address here"
 
     def last_heard(self, raft_id: int) -> float:
         return self.heard.get(raft_id, float("-inf"))
