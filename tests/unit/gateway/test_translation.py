@@ -165,6 +165,7 @@ def test_a_cluster_comes_back_as_it_was(spec: specs.ClusterSpec) -> None:
     # These are kept from the stored spec.
     port = spec.dashboard.port
     spec.ClearField("dashboard")
+    spec.ClearField("node_tunnels")
     if port:
         spec.dashboard.port = port
     back = requests.cluster_spec(over_the_wire(responses.cluster(objects.Cluster(spec=spec))["Spec"]))
