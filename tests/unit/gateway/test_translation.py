@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from flota.gateway.translation import requests
@@ -162,6 +162,8 @@ def test_a_cluster_comes_back_as_it_was(spec: specs.ClusterSpec) -> None:
     spec.orchestration.task_history_retention_limit = 3
     # These are never stored.
     spec.ca.signing_certificate = spec.ca.signing_key = b""
+    # Docker's defaults are stored as unset.
+    assume(spec.raft.election_tick != responses.ELECTION_TICK and spec.raft.heartbeat_tick != responses.HEARTBEAT_TICK)
     # These are kept from the stored spec.
     port = spec.dashboard.port
     spec.ClearField("dashboard")
