@@ -250,8 +250,8 @@ async def test_a_manifest_and_a_configuration_of_an_image() -> None:
 
 
 def test_each_guard_of_the_page_names_a_test_that_is_there() -> None:
-    text = (ROOT / "docs/security.md").read_text()
-    rows = [line for line in text.splitlines() if line.startswith("| ") and "tests/" in line]
+    text = (ROOT / "docs/testing.md").read_text()
+    rows = [line for line in text.splitlines() if line.startswith("| ") and re.search(r"`tests/[\w/]+\.py", line)]
     assert len(rows) > 10
     for row in rows:
         for path in re.findall(r"`(tests/[\w/.]+)`", row):

@@ -5,6 +5,7 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable
+from glob import glob
 from pathlib import Path
 from typing import Any
 
@@ -98,7 +99,8 @@ class Node:
 
     async def until_nothing_waits(self) -> None:
         async with asyncio.timeout(60):
-            while list((self.directory / "shipping").glob("*/log*")):  # noqa: ASYNC110 - another thread removes them
+            # Another thread removes them; unlike Path.glob, this bears a directory that goes meanwhile.
+            while glob("*/log*", root_dir=self.directory / "shipping"):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
 
