@@ -6,10 +6,11 @@ callbacks nor timers can never go on, and says so instead of hanging.
 
 import asyncio
 import selectors
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar, TypeVarTuple
 
 R = TypeVar("R")
+A = TypeVarTuple("A")
 
 
 class Deadlock(Exception):
@@ -43,6 +44,20 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self._virtual.now
+
+    def run_in_executor(self, executor: Any, func: Callable[[*A], R], *args: *A) -> asyncio.Future[R]:
+        """Work for a thread takes no time: a real thread would end at a virtual moment that depends on the machine."""
+        result: asyncio.Future[R] = self.create_future()
+
+        def work() -> None:
+            if not result.cancelled():
+                try:
+                    result.set_result(func(*args))
+                except Exception as error:  # noqa: BLE001 - the caller gets it, as from a thread
+                    result.set_exception(error)
+
+        self.call_soon(work)
+        return result
 
     def jump(self, seconds: float) -> None:
         """Let time pass in which nothing runs, as in a process that is suspended: its timers are late."""

@@ -123,7 +123,9 @@ async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_wh
         ballast = fill(only)
         written: set[str] = set()
         refused = await write_until_full(only, written)
-        assert refused.startswith(f"this manager cannot write to its disk: [Errno 28] {FULL}. The change may"), refused
+        assert refused.startswith(f"this manager cannot write to its disk: [Errno 28] {FULL}"), refused
+        # The write that meets the full disk may be the manager's own; then this one is refused for certain.
+        denied = set() if "The change may" in refused else {f"s{len(written)}-{len(written)}"}
         await eventually(lambda: says(only, FULL))
         # The next ones are told at once, and what was acknowledged can be read, marked as old.
         assert FULL in (await refusal(create_service(only, "more")))[1]
@@ -137,7 +139,9 @@ async def test_the_only_manager_on_a_full_disk_refuses_writes_and_still_tells_wh
         # A restart finds all of it.
         await only.stop()
         await only.start()
-        assert await eventually(lambda: services(only)) >= written | {"after"}
+        found = await eventually(lambda: services(only))
+        assert found >= written | {"after"}
+        assert not found & denied
     finally:
         await only.end()
 
