@@ -14,6 +14,7 @@ from flota.manager.orchestrator.tasks import new_task
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.node_snapshot import Picture, picture_of
+from flota.manager.scheduler.unsteady import avoided_by, avoiding
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about
@@ -54,7 +55,8 @@ class Explaining(ControlBase):
             if _waits_for_a_node(task) and alike not in told:
                 # The others of its kind are refused for the same reasons.
                 told.add(alike)
-                nodes, explanation.nodes_left_out = _verdicts(picture, picture.demand_of(task), task.node_id)
+                demand = avoiding(picture.demand_of(task), avoided_by(task, picture.nodes, store, now))
+                nodes, explanation.nodes_left_out = _verdicts(picture, demand, task.node_id)
                 explanation.nodes.extend(nodes)
             answer.tasks.append(explanation)
         return answer

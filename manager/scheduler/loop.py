@@ -25,6 +25,7 @@ from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
 from flota.manager.scheduler.successions import Successions, waits_for_addresses
+from flota.manager.scheduler.unsteady import avoided_by, avoiding, has_time
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
@@ -43,7 +44,6 @@ _TASKS_AT_ONCE = 5000
 _WANTED = TaskState.TASK_STATE_RUNNING
 # Seconds between looks at old failures.
 _FORGET_EVERY = 60.0
-_NONE = frozenset[str]()
 
 
 class Scheduler(WatchLoop):
@@ -110,7 +110,7 @@ class Scheduler(WatchLoop):
         asks = state == TaskState.TASK_STATE_PENDING or waits_for_addresses(task, self._store)
         if asks and task.desired_state <= TaskState.TASK_STATE_COMPLETE:
             known = self._stuck.pop(task.id, None)
-            if known is not None and known.status.state == state and _has_time(known) == _has_time(task):
+            if known is not None and known.status.state == state and has_time(known) == has_time(task):
                 # Our own explanation came back, or what is wanted of it changed: neither finds it a node.
                 self._stuck[task.id] = task
             else:
@@ -260,18 +260,10 @@ class Scheduler(WatchLoop):
     def _demand_of(self, task: Task, strategy: "PlacementStrategy.ValueType" = SPREAD) -> Demand:
         demand = self._affinities.of(task, Demand.of(task, strategy, self._store.networks.get))
         demand = homes.bound(demand, task, self._store)
-        return replace(demand, avoided=avoided) if not demand.homes and (avoided := self._avoided_by(task)) else demand
+        return avoiding(demand, self._avoided_by(task))
 
     def _avoided_by(self, task: Task) -> frozenset[str]:
-        """A healthy task does not give way to one on an unsteady node, unless it runs there itself."""
-        if task.node_id or not _has_time(task):
-            return _NONE
-        unsteady = self._nodes.unsteady(self._clock.now())
-        former = self._store.nodes.get(task.former_node_id)
-        if task.moves and former is not None and (former.id in unsteady or former.description.shutting_down):
-            # It risks no more there than where it is. Else a network that failed twice would hold up every drain.
-            return _NONE
-        return frozenset(unsteady - {task.former_node_id})
+        return avoided_by(task, self._nodes, self._store, self._clock.now())
 
     # For tasks that are about to be created.
 
@@ -406,11 +398,6 @@ class Scheduler(WatchLoop):
                     _log.warning("cannot commit explanations", reason=str(error), tasks=len(pack))
                     return False
         return True
-
-
-def _has_time(task: Task) -> bool:
-    """Whether the task that it replaces runs on while it waits for a node."""
-    return task.standby or task.on_trial
 
 
 def _may_change_bindings(event: Event) -> bool:

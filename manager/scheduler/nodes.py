@@ -143,10 +143,13 @@ class NodeSet:
         self.room += 1
 
     def unsteady(self, now: float) -> set[str]:
-        """The nodes that were lost again and again a short while ago."""
+        """The nodes that were lost again and again a short while ago; none if that is true of most."""
         for node_id in [node_id for node_id, at in self._steady_from.items() if at <= now]:
             del self._steady_from[node_id]
             self.room += 1
+        if len(self._steady_from) > max(1, len(self.nodes) // 2):
+            # Then the network is at fault, and avoiding them would gather all replicas on the few others.
+            return set()
         return set(self._steady_from)
 
     @property
@@ -175,6 +178,7 @@ class NodeSet:
             self._note_volumes(node_id, info.volumes, frozenset())
         for task_id in list(self._on_node.get(node_id, ())):
             self.release(task_id)
+        self._steady_from.pop(node_id, None)
         self.epoch += 1
 
     def _note_volumes(self, node_id: str, before: frozenset[str], now: frozenset[str]) -> None:

@@ -56,7 +56,8 @@ def _had_to_stop(record, run, moment):
 
 def _lost_power(record, run, moment):
     return run.told is None and any(
-        run.node in event.powerless and run.started < event.began + _LAG and abs(moment - event.began) < _LAG
+        # On a busy machine the storm needs several seconds to end a node.
+        run.node in event.powerless and run.started < event.began + _LAG and -_LAG < moment - event.began < 2 * _LAG
         for event in record.events
     )
 

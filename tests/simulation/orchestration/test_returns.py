@@ -181,6 +181,21 @@ async def test_a_drain_does_not_wait_if_the_drained_node_is_unsteady_too(world: 
     assert [one.machine for one in world.programs(service_id)] == [another(world, program.machine)]
 
 
+@story(4)
+async def test_when_most_nodes_are_unsteady_updates_keep_the_spread_and_drains_go_on(world: Weather) -> None:
+    steady, *others = world.machines
+    for machine in others * 2:
+        await away(6, machine)
+    service_id = await world.deploy(world.spec("web", 4))
+    await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
+    await asyncio.sleep(60)
+    assert sum(is_unsteady(node, world.clock.now()) for node in world.store.nodes) == 3
+    assert sorted(one.machine.id for one in world.programs(service_id)) == sorted(one.id for one in world.machines)
+    await world.set_availability(steady.id, _DRAIN)
+    await asyncio.sleep(30)
+    assert [one.machine in others for one in world.programs(service_id)] == [True] * 4
+
+
 @story(2)
 async def test_an_unsteady_node_takes_the_task_of_a_machine_that_shuts_down(world: Weather) -> None:
     spec = world.spec("single")
