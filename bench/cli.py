@@ -51,15 +51,14 @@ def medians(runs: Sequence[Run], rounds: int, variables: Mapping[str, str]) -> l
     return [statistics.median(column) for column in zip(*times[1:], strict=True)]
 
 
-def completions(dockers: Sequence[str]) -> list[Run]:
+def completions(dockers: Sequence[str], variables: Mapping[str, str]) -> list[Run]:
     """Older clients of Docker have their completion in the shell's script, and are left out."""
     words = COMPLETED.split()
     shell = {"_FLOTA_COMPLETE": "bash_complete", "COMP_WORDS": f"flota {COMPLETED}", "COMP_CWORD": str(len(words))}
-    able = [
-        one
-        for one in dockers
-        if not subprocess.run([one, "__complete", ""], capture_output=True, check=False).returncode
-    ]
+    offers = (
+        subprocess.run([one, "__complete", *words], capture_output=True, env=variables, check=False) for one in dockers
+    )
+    able = [one for one, offered in zip(dockers, offers, strict=True) if b"s1" in offered.stdout]
     return [Run([FLOTA], "s1", shell), *(Run([docker, "__complete", *words], "s1") for docker in able)]
 
 
@@ -81,7 +80,7 @@ def report(dockers: Sequence[str], rounds: int, variables: Mapping[str, str]) ->
     for command in COMMANDS:
         expected = {"node ls": "m1", "--help": "Usage"}.get(command, "s1")
         met.append(row(command, [Run([program, *command.split()], expected) for program in (FLOTA, *dockers)]))
-    met.append(row("completion of a name", completions(dockers), COMPLETION))
+    met.append(row("completion of a name", completions(dockers, variables), COMPLETION))
     return all(met)
 
 
