@@ -128,4 +128,7 @@ def log_in_at_provider(page: Page, name: str) -> None:
     page.keyboard.press("Enter")
     page.locator("input[name=password]").fill(f"{name}-word")
     page.keyboard.press("Enter")
-    page.locator("#accept").click()
+    # The provider asks for consent only at a user's first login.
+    page.wait_for_url(lambda url: "/oauth/authorize" in url or url.startswith(f"https://{HOST}"))
+    if "/oauth/authorize" in page.url:
+        page.locator("#accept").click()
