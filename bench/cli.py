@@ -51,7 +51,7 @@ def medians(runs: Sequence[Run], rounds: int, variables: Mapping[str, str]) -> l
     return [statistics.median(column) for column in zip(*times[1:], strict=True)]
 
 
-def completions(dockers: Sequence[str], variables: Mapping[str, str]) -> list[Run]:
+def completions(flota: str, dockers: Sequence[str], variables: Mapping[str, str]) -> list[Run]:
     """Older clients of Docker have their completion in the shell's script, and are left out."""
     words = COMPLETED.split()
     shell = {"_FLOTA_COMPLETE": "bash_complete", "COMP_WORDS": f"flota {COMPLETED}", "COMP_CWORD": str(len(words))}
@@ -59,10 +59,10 @@ def completions(dockers: Sequence[str], variables: Mapping[str, str]) -> list[Ru
         subprocess.run([one, "__complete", *words], capture_output=True, env=variables, check=False) for one in dockers
     )
     able = [one for one, offered in zip(dockers, offers, strict=True) if b"s1" in offered.stdout]
-    return [Run([FLOTA], "s1", shell), *(Run([docker, "__complete", *words], "s1") for docker in able)]
+    return [Run([flota], "s1", shell), *(Run([docker, "__complete", *words], "s1") for docker in able)]
 
 
-def report(dockers: Sequence[str], rounds: int, variables: Mapping[str, str]) -> bool:
+def report(flota: str, dockers: Sequence[str], rounds: int, variables: Mapping[str, str]) -> bool:
     """Prints the table; whether all aims were met. They are measured against the first client of Docker."""
     versions = [subprocess.check_output([one, "--version"], text=True).split()[2].strip(",") for one in dockers]
     print(f"medians of {rounds} runs, in milliseconds; {SERVICES} services with {TASKS} tasks each\n")
@@ -79,8 +79,8 @@ def report(dockers: Sequence[str], rounds: int, variables: Mapping[str, str]) ->
     met = [row("python -c pass", [Run([sys.executable, "-c", "pass"], "")], aim=0)]
     for command in COMMANDS:
         expected = {"node ls": "m1", "--help": "Usage"}.get(command, "s1")
-        met.append(row(command, [Run([program, *command.split()], expected) for program in (FLOTA, *dockers)]))
-    met.append(row("completion of a name", completions(dockers, variables), COMPLETION))
+        met.append(row(command, [Run([program, *command.split()], expected) for program in (flota, *dockers)]))
+    met.append(row("completion of a name", completions(flota, dockers, variables), COMPLETION))
     return all(met)
 
 
@@ -88,6 +88,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cli", description=__doc__)
     parser.add_argument("--runs", type=int, default=15, help="of each command (15)")
     parser.add_argument("--docker", action="append", metavar="PATH", help="a client of Docker to compare with")
+    parser.add_argument("--flota", default=FLOTA, metavar="PATH", help="an installed flota instead of the checkout's")
     given = parser.parse_args()
     dockers = given.docker or [str(path) for path in DOCKERS if path.exists()]
     if not dockers:
@@ -100,7 +101,7 @@ def main() -> int:
         for number in range(SERVICES):
             flags = ("--name", f"s{number}", "--replicas", str(TASKS), "--update-monitor", "0s", "--quiet")
             manager.flota("service", "create", *flags, "busybox", "sleep", "3600")
-        met = report(dockers, given.runs, os.environ | manager.environment())
+        met = report(given.flota, dockers, given.runs, os.environ | manager.environment())
     if not met:
         print("\nan aim was missed", file=sys.stderr)
     return int(not met)

@@ -1,5 +1,6 @@
 """The `flota` program. It answers the commonest completions before anything else is loaded."""
 
+import gc
 import os
 
 from flota.cli.variables import COMPLETE_VARIABLE
@@ -13,4 +14,7 @@ def main() -> int:
             return 0
     from flota.cli.main import main as run
 
-    return run()
+    status = run()
+    # Python's last search for garbage, just before the process ends, would take a seventh of a short command's time.
+    gc.freeze()
+    return status
