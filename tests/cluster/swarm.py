@@ -87,6 +87,15 @@ class Swarm:
         tasks = self.tasks(service, via)
         return Counter(names.get(task.node_id, "?") for task in tasks if task.status.state == TASK_STATE_RUNNING)
 
+    def runs(self, service: str, count: int) -> bool:
+        """Whether just so many tasks run; not while managers that have just booted are without a leader."""
+        try:
+            return self.running(service).total() == count
+        except grpc.RpcError as error:
+            if error.code() != grpc.StatusCode.UNAVAILABLE:
+                raise
+            return False
+
     def containers(self, node: str) -> int:
         """How many containers run on a node."""
         return self.agent(node).Status(AgentStatusRequest(), timeout=PATIENCE).containers_running

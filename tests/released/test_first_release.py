@@ -44,7 +44,7 @@ def test_services_run_again_on_the_nodes_there_were(rel: Lab) -> None:
     with Swarm(rel) as swarm:
         for name, count in (("web", 4), ("agent", 4), ("shop_page", 2), ("keeper", 1)):
             wait_until(
-                lambda name=name, count=count: swarm.running(name).total() == count,  # type: ignore[misc]
+                lambda name=name, count=count: swarm.runs(name, count),  # type: ignore[misc]
                 f"{count} tasks of {name}",
                 120,
                 step=0.2,

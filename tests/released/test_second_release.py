@@ -44,7 +44,7 @@ def rel2() -> Iterator[Lab]:
             with Swarm(lab) as swarm:
                 wait_until(lambda: swarm.ready() == EVERYWHERE, "all nodes READY", 120, step=0.2)
                 for name, count in (("site", 2), ("keeper", 1), ("shop_page", 1)):
-                    wait_until(lambda n=name, c=count: swarm.running(n).total() == c, f"{name} runs", 120, step=0.2)
+                    wait_until(lambda n=name, c=count: swarm.runs(n, c), f"{name} runs", 120, step=0.2)
             yield lab
 
 

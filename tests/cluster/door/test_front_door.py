@@ -151,6 +151,8 @@ def test_every_node_answers_by_https_and_an_update_loses_no_request(swarm: Swarm
     create(swarm, "shop", "--hostname", "v1", "--route", HOST, "--constraint", "node.hostname!=w1", *quick, *health)
     program = ("busybox:latest", f"{sys.prefix}/bin/python", "/srv/grpc_server.py", "8080")
     flags = ("--route", f"{RPC},protocol=h2c", "--update-monitor", "100ms")
+    # Without a check an update would stop the second replica before the new first one listens.
+    flags += ("--health-cmd", "nc 127.0.0.1 8080 -e true", "--health-interval", "200ms", "--health-start-period", "60s")
     create(swarm, "rpc", "--replicas", "2", "--hostname", "v1", *flags, program=program)
     program = ("busybox:latest", f"{sys.prefix}/bin/python", "/srv/websocket_server.py", "8080")
     health = ("--health-cmd", "wget -q -O /dev/null http://127.0.0.1:8080/healthy", "--health-interval", "500ms")
