@@ -14,10 +14,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, cast
 
+from google.protobuf.json_format import MessageToDict
+
 from flota.specs.defaults import with_defaults
 from flota.specs.replicas import most_replicas
 from flota.specs.schedules import asks_for_runs
-from flota.specs.service_tasks import is_another
+from flota.specs.service_tasks import comparable, is_another
 from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.adapting import adapted, network_differences
@@ -39,6 +41,8 @@ from flota.v1.types_pb2 import Annotations, Mount
 
 # refuse: the deploy would fail. keep: it stays although the file differs. same: nothing to do.
 Action = Literal["create", "change", "remove", "refuse", "keep", "same"]
+# What the key of a difference begins with that only the service's spec shows.
+_SPEC = "spec"
 
 
 @dataclass(frozen=True)
@@ -48,6 +52,10 @@ class Change:
     key: str
     old: str | None
     new: str | None
+
+    @property
+    def is_of_compose(self) -> bool:
+        return not self.key.startswith(f"{_SPEC}.")
 
 
 @dataclass(frozen=True)
@@ -256,7 +264,10 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
         return Step("service", name, "same")
     changes = _compared(_told(old, stack), _told(new, stack))
     if not _restarts(old, new) or asks_for_runs(new) or asks_for_runs(old):
-        return Step("service", name, "change", changes)
+        return Step("service", name, "change", changes or _fields_compared(old, new))
+    before, after = _cause_of_restarts(old, new), _cause_of_restarts(new, new)
+    if _told(before, stack) == _told(after, stack):
+        changes += _fields_compared(before, after)
     tasks = there.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
     tasks = min(tasks, most_replicas(new)) if new.HasField("replicated") else tasks
@@ -289,6 +300,12 @@ def _restarts(old: ServiceSpec, new: ServiceSpec) -> bool:
     return old.endpoint != new.endpoint or is_another(old.task, new.task)
 
 
+def _cause_of_restarts(spec: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
+    """The part of `spec` that `_restarts` looks at."""
+    name = Annotations(name=spec.annotations.name)
+    return ServiceSpec(annotations=name, task=comparable(spec.task, wanted.task), endpoint=spec.endpoint)
+
+
 # --- trees to key: value ----------------------------------------------------------------------------------------------
 
 
@@ -305,6 +322,11 @@ def _told(spec: ServiceSpec, stack: str) -> dict[str, Any]:
 def _volume(mount: Mount, stack: str) -> dict[str, Any]:
     tree = volume_tree(mount, short_name(stack, mount.source), stack)
     return {key: value for key, value in tree.items() if key in ("driver", "driver_opts", "labels")}
+
+
+def _fields_compared(old: ServiceSpec, new: ServiceSpec) -> tuple[Change, ...]:
+    """For differences without a Compose key: the label and the alias that a stack adds, or the order of a list."""
+    return _compared(*({_SPEC: MessageToDict(spec, preserving_proto_field_name=True)} for spec in (old, new)))
 
 
 def _compared(old: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[Change, ...]:

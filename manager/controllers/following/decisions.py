@@ -107,7 +107,7 @@ def drift_of(plan: Plan) -> list[str]:
         if step.action != "change":
             word = {"create": "was removed", "remove": "was added"}.get(step.action, f"differs: {step.note}")
             lines.append(f"{step.kind} {step.name} {word}"[:_LONGEST_TEXT])
-        elif keys := [one.key for one in step.changes]:
+        elif keys := [one.key for one in step.changes if one.is_of_compose]:
             lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}"[:_LONGEST_TEXT])
     return lines[:_MOST_DRIFT]
 

@@ -8,7 +8,7 @@ from hypothesis import assume, given
 from flota.specs.defaults import with_defaults
 from flota.stacks.errors import ComposeError
 from flota.stacks.model import Stack, StackState
-from flota.stacks.plan import Plan, plan
+from flota.stacks.plan import Change, Plan, plan
 from flota.stacks.translation.stack import translate
 from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from tests.examples import fewer
@@ -179,3 +179,23 @@ def test_what_cannot_change_is_refused_or_kept() -> None:
 def test_a_placement_that_says_nothing_is_none(placement: str) -> None:
     said = stack(f"services: {{web: {{image: x, deploy: {{placement: {placement}}}}}}}").services[0]
     assert with_defaults(said) == with_defaults(stack("services: {web: {image: x}}").services[0])
+
+
+@pytest.mark.parametrize("more", ["", "deploy: {replicas: 3}", "deploy: {placement: {constraints: [node.id==x]}}"])
+def test_a_plan_says_why_it_replaces_the_tasks_of_a_service_that_was_labelled_by_hand(more: str) -> None:
+    state = there(stack(web("")))
+    (service,) = state.services.values()
+    label = service.spec.task.container.labels.pop("com.docker.stack.namespace")
+    (step,) = plan(stack(web(more)), state).changes
+    assert step.restarts
+    assert Change("spec.task.container.labels.com.docker.stack.namespace", None, label) in step.changes
+
+
+def test_no_change_is_without_a_difference() -> None:
+    state = there(stack(web("")))
+    (service,) = state.services.values()
+    del service.spec.annotations.labels["com.docker.stack.image"]
+    (step,) = plan(stack(web("")), state).changes
+    assert step.changes == (Change("spec.annotations.labels.com.docker.stack.image", None, "x:1"),)
+    assert not step.restarts
+    assert not step.changes[0].is_of_compose
