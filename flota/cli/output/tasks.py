@@ -1,7 +1,7 @@
 """The table of tasks: `service ps`, `node ps`, `stack ps`.
 
 Tasks are grouped by slot, the newest first; the earlier ones below it are marked with ` \\_ `. Columns and words are
-Docker's.
+Docker's, but a table does not call the successor of a crashed program ready.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from flota.client.summaries import address_text, display_name, protocol_word
 from flota.specs.service_tasks import awaits_restart
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import PortConfig, TaskState
+from flota.v1.types_pb2 import PortConfig
 
 COLUMNS = (
     Column("ID", "ID"),
@@ -68,6 +68,9 @@ def print_tasks(
     for task in ordered:
         name = display_name(task, no_resolve)
         row = _row(task, no_trunc, task.id in given_up)
+        if table and awaits_restart(task):
+            # Scripts get Swarm's states.
+            row |= {"DesiredState": "Restart", "CurrentState": _restarting(task)}
         row["Name"] = f"{_EARLIER}{name}" if table and name == above else name
         row["Node"] = task.node_id if no_resolve else nodes.get(task.node_id, task.node_id)
         rows.append(row)
@@ -80,7 +83,7 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
     error = status.error if no_trunc else ellipsis(status.error, _LONGEST_ERROR)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
-    note = " (not ready)" if status.unready else " (given up)" if given_up else _backoff(task)
+    note = " (not ready)" if status.unready else " (given up)" if given_up else ""
     return {
         "ID": short_id(task.id, no_trunc),
         "Image": short_image(task.spec.container.image, no_trunc),
@@ -92,13 +95,10 @@ def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     }
 
 
-def _backoff(task: Task) -> str:
-    """For a task that waits to replace one that has ended; with backoff, longer than its restart delay."""
-    backoff = task.restarts.backoff and task.desired_state == TaskState.TASK_STATE_READY
-    if not backoff and not awaits_restart(task):
-        return ""
-    left = max(0, math.ceil(task.not_before.ToNanoseconds() / 1e9 - time.time()))
-    return f" (crash loop, backoff: starts in {left}s)" if backoff else f" (restarting: starts in {left}s)"
+def _restarting(task: Task) -> str:
+    """In a crash loop the wait is longer than the restart delay."""
+    left = math.ceil(task.not_before.ToNanoseconds() / 1e9 - time.time())
+    return "Restarting" + (f" in {left}s" if left > 0 else "") + (" (crash loop)" if task.restarts.backoff else "")
 
 
 def _port(port: PortConfig) -> str:

@@ -46,7 +46,7 @@ def failure_and_crash_loop(service):
     assert "service update paused: task bad.1 on m1 failed: exit code 3" in lines[0]
     assert "  no such file" in lines
     assert lines[-1] == "To go back: flota service rollback bad"
-    wait_until(lambda: "(crash loop, backoff: starts in" in service("ps", "bad"), "the crash loop shows")
+    wait_until(lambda: "s (crash loop)" in service("ps", "bad"), "the crash loop shows")
     service("rollback", "-d", "bad")
     wait_until(lambda: service.status("bad")["State"] == "rollback_completed", "it is back")
 

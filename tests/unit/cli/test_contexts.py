@@ -397,6 +397,12 @@ def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flot
         return [one for one in tasks if one.restarts.attempts and one.status.state == TaskState.TASK_STATE_READY]
 
     working.until(lambda: bool(waiting()))
-    assert "Ready (restarting: starts in 3" in flota("service", "ps", "bad").out
+    for command in (("service", "ps", "bad"), ("task", "ls"), ("service", "explain", "bad")):
+        assert "restarting" in (shown := flota(*command).out.lower())
+        assert not {"ready", "prepared"} & set(shown.split())
+    assert "Restarting in 3" in flota("service", "ps", "bad").out
+    for_scripts = flota("service", "ps", "--format", "{{.DesiredState}}/{{.CurrentState}}", "bad").out
+    assert for_scripts.startswith("Ready/Ready ")
+    assert "(" not in for_scripts
     assert state_word_of(waiting()[0]) == "restarting"
     assert "failed" in waiting_note(waiting()[0])
