@@ -28,7 +28,9 @@ async def wait_until_empty(session: Session, node: Node, limit: float | None) ->
     volumes: dict[str, str] = {}
     try:
         async with asyncio.timeout(limit):
-            await _with_volumes(session, node, volumes, until_true(lambda hear: _read(session, node, left, hear)))
+            await _with_volumes(
+                session, node, volumes, until_true(session, lambda hear: _read(session, node, left, hear))
+            )
     except TimeoutError:
         why = [*([await _why(session, left)] if left else ()), *volumes.values()]
         raise CommandFailed(f"not drained within {limit:g} s: {'; '.join(why)}") from None

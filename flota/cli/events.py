@@ -7,6 +7,7 @@ twice.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -129,6 +130,7 @@ async def follow(session: Session, request: EventsRequest, printer: EventPrinter
 
 async def _follow(session: Session, request: EventsRequest, printer: EventPrinter) -> None:
     last, told = 0, set[str]()
+    began = time.time_ns()
 
     async def read(hear: Callable[[], None]) -> bool:
         nonlocal last, told
@@ -146,8 +148,8 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
                 request.since.FromSeconds(max(0, event.at.seconds - _OVERLAP_SECONDS))
             return True
         finally:
-            # The next manager continues where this stream broke.
+            # Not from now: a silent manager is noticed only after some seconds.
             if not request.HasField("since"):
-                request.since.GetCurrentTime()
+                request.since.FromNanoseconds(began)
 
-    await until_true(read)
+    await until_true(session, read)

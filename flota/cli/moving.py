@@ -45,7 +45,7 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
         return True
 
     try:
-        await until_true(read)
+        await until_true(session, read)
     except asyncio.CancelledError:
         progress.clear()
         click.echo("Operation continuing in background.\nUse `flota volume moves` to check progress.")

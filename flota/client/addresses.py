@@ -12,6 +12,10 @@ MANAGER_PORT = 2377
 # The first line of `flota dial-stdio` has this, then the id of the machine's swarm, if any. What a login script prints
 # before it is skipped.
 GREETING = b"flota-dial-stdio-1 "
+# After the swarm's id, from a manager that has no leader.
+WITHOUT_LEADER = b" no-leader"
+# What it writes to standard error when it has had nothing else to send for so many seconds.
+BEAT, BEAT_SECONDS = b"\0", 1.0
 # Neither a user nor a host begins with "-": ssh would read it as an option.
 _MACHINE = r"(?:(\w[\w.@+\\-]*)@)?(\w[\w.-]*|\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\])(?::([0-9]{1,5}))?"
 

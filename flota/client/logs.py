@@ -100,6 +100,7 @@ async def follow(
                 gone = error.code() == grpc.StatusCode.UNAVAILABLE and options.follow
                 if not gone or time.monotonic() > deadline:
                     raise
+            session.doubt_manager()
             before = dict(heard)
             if heard:
                 oldest = min(heard.values())

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import grpc.aio
 
 from flota.client.credentials import Credentials
+from flota.client.staleness import PROBE
 from flota.rpc.channels import managers_channel
 from flota.rpc.staleness import stale_reason
 from flota.v1.control_pb2 import GetClusterRequest
@@ -19,7 +20,7 @@ _PATIENCE = 5.0
 
 async def has_leader(channel: grpc.aio.Channel) -> bool | None:
     """Of the manager at the other end; None when the call fails."""
-    call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_PATIENCE)
+    call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_PATIENCE, metadata=(PROBE,))
     try:
         await call
     except grpc.aio.AioRpcError:

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
 
 # Without a leader a stream breaks; another manager takes over well within this time.
 RECONNECT_SECONDS = 30.0
 _RETRY_SECONDS = 0.2
 
 
-async def until_true(read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:
+async def until_true(session: Session, read: Callable[[Callable[[], None]], Awaitable[bool]]) -> None:
     """Run `read`, which follows one stream, until it returns True; False means that the stream ended early: retry.
 
     `read` calls its argument for each message. Raises the stream's error when no manager has sent a message for
@@ -35,6 +39,7 @@ async def until_true(read: Callable[[Callable[[], None]], Awaitable[bool]]) -> N
         except grpc.aio.AioRpcError as error:
             if error.code() != grpc.StatusCode.UNAVAILABLE or (not heard and loop.time() > lost_at + RECONNECT_SECONDS):
                 raise
+            session.doubt_manager()
         if heard:
             # Not from its last message: a stream may be quiet for hours.
             lost_at, heard = loop.time(), False

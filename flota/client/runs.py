@@ -40,7 +40,7 @@ async def wait_for_run(session: Session, service: Service) -> JobRun:
             stream.cancel()
         return False
 
-    await until_true(follow)
+    await until_true(session, follow)
     return result
 
 

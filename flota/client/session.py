@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, cast
@@ -16,6 +17,8 @@ from flota.client.errors import ClientError, Conflict, Forbidden, Missing, NodeO
 from flota.client.targets import Target, target_of
 
 if TYPE_CHECKING:
+    import asyncio
+
     import grpc.aio
 
     from flota.client.credentials import Credentials
@@ -53,6 +56,8 @@ _ERRORS: dict[str, type[ClientError]] = {
     "RESOURCE_EXHAUSTED": Refused,
     "UNIMPLEMENTED": Refused,
 }
+# Seconds between two searches for a manager that has a leader.
+_SEARCH_PAUSE = 2.0
 
 
 def _ignore(text: str) -> None:
@@ -82,7 +87,11 @@ class Session:
         self._channel: grpc.aio.Channel | None = None
         # If any: the only ones of several managers over TLS to connect to.
         self._managers: list[str] = []
-        self._is_probing = False
+        self._was_stale = False
+        self._search: asyncio.Task[None] | None = None
+        self._searched_at = 0.0
+        # Calls may still use them.
+        self._former_channels: list[grpc.aio.Channel] = []
 
     @property
     def channel(self) -> grpc.aio.Channel:
@@ -92,7 +101,8 @@ class Session:
             from flota.rpc.channels import local_channel, managers_channel
             from flota.rpc.idempotency import IdempotentCreates
 
-            ages = Consistency(self._consistency) if self._consistency else StaleWarning(self._report_stale)
+            warning = StaleWarning(self._report_stale, self.doubt_manager)
+            ages = Consistency(self._consistency) if self._consistency else warning
             if self.remote:
                 root, certificate, key = self.credentials
                 addresses = self._managers or machines_of(self.host)
@@ -103,7 +113,8 @@ class Session:
         return self._channel
 
     def _report_stale(self, reason: str) -> None:
-        if not self._is_probing:
+        if not self._was_stale:
+            self._was_stale = True
             self._on_stale(reason)
 
     @functools.cached_property
@@ -165,20 +176,44 @@ class Session:
             await self.tunnel.open()
             if context is not None:
                 pin(context, self.tunnel.swarm)
-        elif self.remote and "," in self.host and not self._consistency:
-            await self._avoid_cut_off_managers()
+        elif self._has_choice:
+            await self._leave_cut_off_manager()
+        self._searched_at = time.monotonic()
 
-    async def _avoid_cut_off_managers(self) -> None:
+    @property
+    def _has_choice(self) -> bool:
+        return self.elsewhere and "," in self.host and not self._consistency
+
+    def doubt_manager(self) -> None:
+        """After a failed call: if its manager is cut off, later ones go to another as soon as that is found."""
+        is_searching = self._search is not None and not self._search.done()
+        if self._has_choice and not is_searching and time.monotonic() > self._searched_at + _SEARCH_PAUSE:
+            import asyncio
+
+            self._search = asyncio.create_task(self._leave_cut_off_manager())
+
+    async def _leave_cut_off_manager(self) -> None:
         from flota.client.managers import has_leader, with_leader
 
-        self._is_probing = True
-        try:
-            if await has_leader(self.channel) is False:
-                await self.channel.close()
-                self._channel = None
-                self._managers = await with_leader(self.credentials, machines_of(self.host))
-        finally:
-            self._is_probing = False
+        is_led = await has_leader(self.channel)
+        if self.tunnel is not None:
+            if is_led is False and await self.tunnel.prepare_another():
+                self._connect_anew()
+        # gRPC replaces a lost manager by itself, but only with one of those that it was given.
+        elif is_led is False or (is_led is None and self._managers):
+            found = await with_leader(self.credentials, machines_of(self.host))
+            if found or is_led is None:
+                self._managers = found
+                self._connect_anew()
+        self._searched_at = time.monotonic()
+
+    def _connect_anew(self) -> None:
+        self._former_channels.append(self.channel)
+        self._channel = None
+        for name, member in vars(Session).items():
+            # The stubs.
+            if isinstance(member, functools.cached_property) and name != "credentials":
+                vars(self).pop(name, None)
 
     async def info(self) -> InfoResponse:
         """This machine's data from its daemon; empty for a remote manager."""
@@ -316,8 +351,14 @@ class Session:
 
     async def close(self) -> None:
         """Close the channel, if there is one."""
-        if self._channel is not None:
-            await self._channel.close()
+        if self._search is not None:
+            import asyncio
+
+            self._search.cancel()
+            await asyncio.wait([self._search])
+        for channel in (*self._former_channels, self._channel):
+            if channel is not None:
+                await channel.close()
         if self.tunnel is not None:
             await self.tunnel.close()
 

@@ -13,10 +13,10 @@ import shutil
 import sys
 import tempfile
 from asyncio.subprocess import PIPE, Process, SubprocessStreamProtocol
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from flota.client.addresses import GREETING, parts_of
+from flota.client.addresses import BEAT, BEAT_SECONDS, GREETING, WITHOUT_LEADER, parts_of
 from flota.client.errors import Unavailable
 
 # The daemon's socket is root's. `sh -c`, because the user's shell may be any.
@@ -25,6 +25,12 @@ _SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec flota dial-stdio "$@"; else exec sud
 _OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3", "RemoteCommand=none")
 # Seconds after which the next manager is tried as well.
 _HEAD_START = 0.7
+# Seconds for which a manager with a leader is waited for when one without has answered.
+_HANDICAP = 3.0
+# A master connection that the user's own ssh has opened has none of _OPTIONS, so flota has limits of its own: the
+# beats that may be missed, and the seconds until the greeting, without and with the time for a password.
+_MISSED_BEATS = 8
+_LOGIN, _ASKING_LOGIN = 25.0, 120.0
 # What ssh says in batch mode where it would otherwise ask the user.
 _WOULD_ASK = ("Permission denied", "Host key verification failed")
 _CHUNK = 1 << 18
@@ -54,6 +60,9 @@ class _Link:
         assert process.stdin is not None
         self.machine, self.reader, self.writer = machine, process.stdout, process.stdin
         self.swarm = ""
+        self.is_led = True
+        # None until the first beat: a login script may discard standard error.
+        self._missed: int | None = None
         self._process, self._transport = process, transport
         self._last_line = ""
         self._errors = asyncio.create_task(self._read_errors())
@@ -61,7 +70,22 @@ class _Link:
     async def _read_errors(self) -> None:
         assert self._process.stderr is not None
         while data := await self._process.stderr.read(_CHUNK):
-            self._last_line = data.decode(errors="replace").strip().rpartition("\n")[2] or self._last_line
+            if BEAT in data:
+                self._missed = 0
+            text = data.replace(BEAT, b"").decode(errors="replace")
+            self._last_line = text.strip().rpartition("\n")[2] or self._last_line
+
+    def hear(self) -> None:
+        """Data counts as a beat."""
+        if self._missed is not None:
+            self._missed = 0
+
+    async def until_silent(self) -> None:
+        """Counts beats, not time: this process may be stopped, or wait for a pager."""
+        while self._missed is None or self._missed < _MISSED_BEATS:
+            await asyncio.sleep(BEAT_SECONDS)
+            if self._missed is not None:
+                self._missed += 1
 
     async def why_ended(self) -> str:
         # With ControlPersist another process keeps standard error open.
@@ -121,6 +145,19 @@ class Tunnel:
         if self._directory:
             shutil.rmtree(self._directory, ignore_errors=True)
 
+    async def prepare_another(self) -> bool:
+        """Whether a manager with a leader answers; the next connection goes to it."""
+        try:
+            link = await self._dial(may_ask=False)
+        except Unavailable:
+            return False
+        spare: _Link | None = link
+        if link.is_led:
+            spare, self._unused = self._unused, link
+        if spare is not None:
+            await spare.close()
+        return link.is_led
+
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         relay = asyncio.create_task(self._relay(reader, writer))
         self._relays.add(relay)
@@ -131,7 +168,8 @@ class Tunnel:
         copies: list[asyncio.Task[None]] = []
         try:
             link = link or await self._dial(may_ask=False)
-            copies += map(asyncio.create_task, (_copy(reader, link.writer), _copy(link.reader, writer)))
+            both = _copy(reader, link.writer), _copy(link.reader, writer, link.hear)
+            copies += map(asyncio.create_task, (*both, link.until_silent()))
             await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
         except Unavailable:
             # gRPC sees the closed connection, fails its calls, and connects again.
@@ -140,9 +178,10 @@ class Tunnel:
             writer.close()
             for copy in copies:
                 copy.cancel()
-            await asyncio.gather(*copies, return_exceptions=True)
+            # First, as this task may be cancelled at any wait.
             if link is not None:
                 await link.close()
+            await asyncio.gather(*copies, return_exceptions=True)
 
     async def _dial(self, may_ask: bool) -> _Link:
         reasons: dict[str, str] = {}
@@ -165,12 +204,16 @@ class Tunnel:
         attempts: list[asyncio.Task[_Link | None]] = []
         winner: _Link | None = None
         try:
-            while winner is None and (waiting or not all(one.done() for one in attempts)):
+            while not (winner and winner.is_led) and (waiting or not all(one.done() for one in attempts)):
                 if waiting:
                     attempts.append(asyncio.create_task(self._attempt(waiting.pop(0), reasons, batch)))
-                running, limit = [one for one in attempts if not one.done()], _HEAD_START if waiting else None
-                await asyncio.wait(running, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
-                winner = next((one.result() for one in attempts if one.done() and one.result()), None)
+                running = [one for one in attempts if not one.done()]
+                limit = _HEAD_START if waiting else _HANDICAP if winner else None
+                ended, _ = await asyncio.wait(running, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+                if not ended and not waiting:
+                    break
+                links = [link for one in attempts if one.done() and (link := one.result())]
+                winner = max(links, key=lambda link: link.is_led, default=None)
             return winner
         finally:
             for attempt in attempts:
@@ -189,21 +232,29 @@ class Tunnel:
             raise Unavailable(f"cannot run ssh: {error.strerror}: install OpenSSH's client") from None
         greeted = False
         try:
-            await link.reader.readuntil(GREETING)
-            link.swarm = (await link.reader.readuntil(b"\n")).decode(errors="replace").strip()
+            async with asyncio.timeout(_LOGIN if batch else _ASKING_LOGIN):
+                await link.reader.readuntil(GREETING)
+                said = (await link.reader.readuntil(b"\n")).rstrip(b"\r\n")
+            link.swarm = said.removesuffix(WITHOUT_LEADER).decode(errors="replace").strip()
+            link.is_led = not said.endswith(WITHOUT_LEADER)
             greeted = not self.swarm or link.swarm in ("", self.swarm)
             if not greeted:
                 reasons[machine] = f"it is in another swarm now, {link.swarm}: add a context for that one"
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             reasons[machine] = await link.why_ended()
+        except TimeoutError:
+            reasons[machine] = "no answer; if ssh shares a connection to it (ControlMaster), end that: ssh -O exit HOST"
         finally:
             if not greeted:
                 await link.close()
         return link if greeted else None
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _copy(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, hear: Callable[[], None] = lambda: None
+) -> None:
     with suppress(ConnectionError):
         while data := await reader.read(_CHUNK):
+            hear()
             writer.write(data)
             await writer.drain()

@@ -9,23 +9,26 @@ import grpc.aio
 
 from flota.rpc.staleness import CONSISTENCY_KEY, stale_reason
 
+# In the metadata of a call whose caller looks at the answer's age itself.
+PROBE = ("flota-probe", "1")
+
 
 class StaleWarning(grpc.aio.UnaryUnaryClientInterceptor):
-    """Reports the first answer whose trailing metadata marks it as stale."""
+    """Reports each answer whose trailing metadata marks it as stale; `doubt` is also called when none came."""
 
-    def __init__(self, report: Callable[[str], None]) -> None:
-        self._report = report
-        self._said = False
+    def __init__(self, report: Callable[[str], None], doubt: Callable[[], None]) -> None:
+        self._report, self._doubt = report, doubt
 
     async def intercept_unary_unary(
         self, continuation: Callable[[Any, Any], Any], client_call_details: Any, request: Any
     ) -> Any:
         """Called by gRPC for each call."""
         call = await continuation(client_call_details, request)
-        reason = stale_reason(await call.trailing_metadata())
-        if reason and not self._said:
-            self._said = True
-            self._report(reason)
+        if PROBE not in tuple(client_call_details.metadata or ()):
+            if reason := stale_reason(await call.trailing_metadata()):
+                self._report(reason)
+            if reason or await call.code() == grpc.StatusCode.UNAVAILABLE:
+                self._doubt()
         return call
 
 

@@ -70,7 +70,7 @@ class Waiter:
     async def run(self) -> None:
         """Return when all services are stable. Raises NotConverged."""
         try:
-            await until_true(self._follow)
+            await until_true(self._session, self._follow)
         except Stuck as stuck:
             raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:

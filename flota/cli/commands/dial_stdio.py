@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 import threading
-import time
 from contextlib import suppress
 
 import click
 
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.client.addresses import DEFAULT_HOST, GREETING, socket_path
+from flota.client.addresses import BEAT, BEAT_SECONDS, DEFAULT_HOST, GREETING, WITHOUT_LEADER, socket_path
 from flota.rpc import direct
 from flota.rpc.wire import values_of
 
@@ -21,8 +21,8 @@ _CHUNK = 1 << 18
 _CLUSTER_ID = 3
 # Seconds for the daemon's answer.
 _PATIENCE = 20.0
-# Seconds by which a manager without a leader is late, so that the client takes one that has a leader.
-_HANDICAP = 3.0
+# Seconds for an answer through the leader.
+_ELECTION = 3.0
 _SILENT = "its daemon does not answer"
 
 
@@ -35,16 +35,22 @@ def dial_stdio(ctx: click.Context, manager: bool) -> None:
     with _connected(path, _SILENT) as daemon:
         if manager:
             _connected(os.path.join(os.path.dirname(path), "manager.sock"), "it is not a running manager").close()
-            _wait_unless_led(path)
-        greeting = GREETING + _swarm_of(path) + b"\n"
-        with open(1, "wb", closefd=False) as output:
-            output.write(greeting)
+        greeting = GREETING + _swarm_of(path) + (WITHOUT_LEADER if manager and not _has_leader(path) else b"")
+        with suppress(ConnectionError), open(1, "wb", closefd=False) as output:
+            output.write(greeting + b"\n")
             output.flush()
             threading.Thread(target=_send_input, args=(daemon,), daemon=True).start()
-            with suppress(ConnectionResetError):
-                while data := daemon.recv(_CHUNK):
-                    output.write(data)
-                    output.flush()
+            os.write(2, BEAT)
+            while data := _receive(daemon):
+                output.write(data)
+                output.flush()
+
+
+def _receive(daemon: socket.socket) -> bytes:
+    while not select.select([daemon], [], [], BEAT_SECONDS)[0]:
+        # By these the client notices a machine that is gone, and sshd a client.
+        os.write(2, BEAT)
+    return daemon.recv(_CHUNK)
 
 
 def _swarm_of(path: str) -> bytes:
@@ -53,11 +59,9 @@ def _swarm_of(path: str) -> bytes:
     return b"".join(values_of(info, _CLUSTER_ID))
 
 
-def _wait_unless_led(path: str) -> None:
-    end = time.monotonic() + _HANDICAP
+def _has_leader(path: str) -> bool:
     # A direct read gives up on a stale answer.
-    if direct.read(path, "/flota.v1.Control/GetCluster", b"", _HANDICAP) is None:
-        time.sleep(max(0.0, end - time.monotonic()))
+    return direct.read(path, "/flota.v1.Control/GetCluster", b"", _ELECTION) is not None
 
 
 def _connected(path: str, otherwise: str) -> socket.socket:

@@ -115,7 +115,7 @@ async def _until_done(session: Session, quiet: bool) -> None:
             click.echo(words, err=True)
             said = words
 
-    await until_true(lambda hear: _follow(session, say, hear))
+    await until_true(session, lambda hear: _follow(session, say, hear))
 
 
 async def _follow(session: Session, say: Callable[[str], None], hear: Callable[[], None]) -> bool:

@@ -50,7 +50,7 @@ async def submit(session: Session, name: str, reporter: Reporter, call: Callable
         return True
 
     for _ in range(_ATTEMPTS):
-        await until_true(wait_for_turn)
+        await until_true(session, wait_for_turn)
         try:
             run_id = await call()
         except grpc.aio.AioRpcError as error:
@@ -75,7 +75,7 @@ class Follower:
     async def run(self) -> None:
         """Return when the run has ended well. Raises NotConverged or ClientError with its failure, Unavailable."""
         try:
-            await until_true(self._follow)
+            await until_true(self._session, self._follow)
         except grpc.aio.AioRpcError as error:
             if error.code() != grpc.StatusCode.UNAVAILABLE:
                 raise

@@ -23,7 +23,7 @@ async def wait_until_gone(session: Session, service_ids: list[str], stopped_is_e
 
     Tasks on nodes that are down are not waited for: those may never come back.
     """
-    await until_true(lambda hear: _follow(session, service_ids, stopped_is_enough, hear))
+    await until_true(session, lambda hear: _follow(session, service_ids, stopped_is_enough, hear))
 
 
 async def _follow(

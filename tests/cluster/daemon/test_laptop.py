@@ -1,69 +1,96 @@
 """From a machine outside the swarm, over real SSH and by an invitation, through a rotation and a manager's death."""
 
-import shutil
-import sys
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from flota.lab import Lab
-from tests.cluster.backups.servers import sshd
+from tests.cluster.daemon.laptop import laptop_of
 from tests.cluster.waiting import wait_until
 
+pytestmark = [pytest.mark.soak, pytest.mark.needs("sshd", "ssh")]
 
-@pytest.mark.soak
-@pytest.mark.needs("sshd", "ssh")
+STACK = """services:
+  slow:
+    image: busybox
+    command: sleep 600
+    healthcheck: {test: 'test -e /tmp/go', interval: 1s, retries: 600}
+    deploy: {placement: {constraints: [node.hostname==m2]}, update_config: {monitor: 1s}}
+"""
+
+
+@pytest.mark.parametrize("unreached", [["m2", "m3"], ["m2", "m3", "w1"]], ids=["cut off", "silent"])
+def test_commands_go_on_when_their_manager_is_lost(
+    make_lab: Callable[..., Lab], tmp_path: Path, unreached: list[str]
+) -> None:
+    lab = make_lab(managers=3, workers=1)
+    m2 = lab.nodes["m2"]
+    names = ("m1", "m2", "m3")
+    (tmp_path / "stack.yml").write_text(STACK)
+    with laptop_of(lab, tmp_path) as laptop:
+        # The user's own ssh opens the master connection, so it has none of flota's options.
+        laptop.node.exec([*laptop.env, "sh", "-c", "ssh shared-m1 true >/dev/null 2>&1"])
+        laptop.flota("context", "add", "own", *(f"ssh://{name}" for name in names))
+        laptop.flota("context", "add", "shared", *(f"ssh://shared-{name}" for name in names))
+        line = m2.flota("user", "invite", "ann", "--role", "operator").strip()
+        laptop.flota("context", "add", "tls", line, f"tcp://{lab.nodes['m1'].address}")
+        on_m2 = ("--constraint", "node.hostname==m2", "--stop-grace-period", "0s", "--update-monitor", "1s")
+        m2.flota("service", "create", "--name", "talker", *on_m2, "busybox", "sh", "-c", "echo before; sleep 600")
+        health = ("--health-cmd", "test -e /tmp/go", "--health-interval", "1s", "--health-retries", "600")
+        follows, waits = [], []
+        for context in ("own", "shared", "tls"):
+            m2.flota("service", "create", "--name", context, *on_m2, "busybox", "sleep", "600")
+            follows.append(laptop.start("-c", context, "logs", "--follow", "--raw", "talker"))
+            wait_until(lambda: "before" in follows[-1].output, "the logs are followed")
+            for command in (
+                ("service", "update", *health, context),
+                ("stack", "deploy", "--detach=false", "-c", str(tmp_path / "stack.yml"), context),
+            ):
+                waits.append(laptop.start("-c", context, *command))
+                wait_until(lambda: "overall progress" in waits[-1].output, "the command waits")
+
+        lab.partition(["m1"], unreached)
+        wait_until(lambda: "Unreachable" in m2.flota("node", "ls", check=False), "m1 is missed")
+        for context in ("own", "shared", "tls"):
+            for service in (context, f"{context}_slow"):
+                go = ["flota", "exec", service, "touch", "/tmp/go"]
+                wait_until(lambda go=go: m2.exec(go, check=False).returncode == 0, "the task gets healthy")
+            laptop.flota("-c", context, "config", "create", context, str(tmp_path / "stack.yml"))
+        m2.flota("exec", "talker", "sh", "-c", "echo after >/proc/1/fd/1")
+        for one in waits:
+            assert one.process.wait(120) == 0, one.output
+        for one in follows:
+            wait_until(lambda one=one: "after" in one.output, "the logs go on")
+            assert one.output.count("before") == 1
+
+
 def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=3, workers=1)
-    m1, m2, m3, outside = (lab.nodes[name] for name in ("m1", "m2", "m3", "w1"))
-    outside.flota("swarm", "leave")
-    m1.flota("node", "rm", "--force", "w1")
-    programs = Path(sys.executable).parent
-    config = f"StrictHostKeyChecking accept-new\nUserKnownHostsFile {tmp_path}/known\nPort 2222\nUser root\n"
-    config += "".join(
-        f"Host {node.name}\n HostName {node.address}\n IdentityFile {tmp_path}/{node.name}/user\n" for node in (m1, m2)
-    )
-    (tmp_path / "config").write_text(config)
-    # ssh finds the user's configuration through /etc/passwd, not through HOME.
-    (tmp_path / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {tmp_path}/config "$@"\n')
-    (tmp_path / "ssh").chmod(0o755)
-
-    def laptop(*argv: str, check: bool = True) -> str:
-        variables = [f"XDG_CONFIG_HOME={tmp_path}/home", f"PATH={tmp_path}:{programs}:/usr/bin:/bin"]
-        done = outside.exec(["env", *variables, "flota", *argv], check=check)
-        return (done.stdout if check else done.stderr).strip()
-
-    with ExitStack() as first, ExitStack() as second:
-        for node, servers in ((m1, first), (m2, second)):
-            (tmp_path / node.name).mkdir()
-            servers.enter_context(sshd(node, tmp_path / node.name))
-            key = tmp_path / node.name / "user.pub"
-            key.write_text(
-                f'command="echo Welcome; PATH={programs}:$PATH; eval $SSH_ORIGINAL_COMMAND" {key.read_text()}'
-            )
-        laptop("context", "add", "--use", "root", "ssh://m1", "ssh://m2")
-        assert "is for a node itself" in laptop("swarm", "leave", "--force", check=False)
-        laptop("service", "create", "-d", "--name", "web", "busybox", "sh", "-c", "echo hello; sleep 600")
+    m1, m2, m3 = (lab.nodes[name] for name in ("m1", "m2", "m3"))
+    with laptop_of(lab, tmp_path) as laptop:
+        flota = laptop.flota
+        flota("context", "add", "--use", "root", "ssh://m1", "ssh://m2")
+        assert "is for a node itself" in laptop.refusal("swarm", "leave", "--force")
+        flota("service", "create", "-d", "--name", "web", "busybox", "sh", "-c", "echo hello; sleep 600")
+        line = flota("user", "invite", "ann", "--role", "viewer")
         # Through a follower, so that the invitation is passed on.
-        line = laptop("user", "invite", "ann", "--role", "viewer")
-        laptop("context", "add", "ann", line, f"tcp://{m3.address}")
-        laptop("swarm", "ca", "--rotate", "--quiet")
+        flota("context", "add", "ann", line, f"tcp://{m3.address}")
+        flota("swarm", "ca", "--rotate", "--quiet")
         certificate = tmp_path / "home/flota/contexts/ann/cert.pem"
         before = certificate.read_bytes()
-        assert laptop("-c", "ann", "whoami", "--format", "{{.User}} {{.Role}}") == "ann viewer"
+        assert flota("-c", "ann", "whoami", "--format", "{{.User}} {{.Role}}") == "ann viewer"
         assert certificate.read_bytes() != before
-        wait_until(lambda: laptop("-c", "ann", "logs", "--raw", "web") == "hello", "the service logs")
-        assert "busybox" in laptop("-c", "ann", "image", "ls", "--node", "m2")
+        wait_until(lambda: flota("-c", "ann", "logs", "--raw", "web") == "hello", "the service logs")
+        assert "busybox" in flota("-c", "ann", "image", "ls", "--node", "m2")
 
-        first.close()
+        laptop.servers["m1"].close()
         lab.kill("m1")
         wait_until(lambda: "Leader" in m2.flota("node", "ls", "--filter", "name=m2", "--filter", "name=m3"), "a leader")
-        assert laptop("whoami", "--format", "{{.Host}}") == "ssh://m2"
+        assert flota("whoami", "--format", "{{.Host}}") == "ssh://m2"
         # The dead manager first.
         stored = tmp_path / "home/flota/contexts/ann/context.json"
         stored.write_text(stored.read_text().replace(m3.address, m1.address, 1))
-        wait_until(lambda: "manager m1 is unreachable" in laptop("-c", "ann", "status"), "status names the dead one")
+        wait_until(lambda: "manager m1 is unreachable" in flota("-c", "ann", "status"), "status names the dead one")
     calls = m2.flota("audit", "--user", "ann", "--format", "{{.Call}}").split()
     assert {"AcceptInvitation", "RenewCertificate"} <= set(calls)

@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import errno
 import socket
 import subprocess
 import sys
@@ -223,6 +224,17 @@ def test_a_failing_command_renews_too_and_files_keep_their_mode(flota: Flota, po
     assert flota("-c", "ann", "service", "ls", "--filter", "wrong=1").status == 125
     assert file.read_bytes() != before
     assert file.stat().st_mode & 0o777 == 0o640
+
+
+def test_a_failed_renewal_is_a_warning(flota: Flota, port: Port, monkeypatch) -> None:
+    def full(path, data):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    joined(flota, port)
+    port.rotate()
+    monkeypatch.setattr(contexts, "replace_file", full)
+    done = flota("-c", "ann", "service", "ls")
+    assert (done.status, "due for renewal, which failed: [Errno 28] No space" in done.err) == (0, True)
 
 
 def test_a_chosen_end_is_not_renewed_away(flota: Flota, port: Port, tmp_path: Path) -> None:

@@ -5,7 +5,15 @@ import json
 import os
 import subprocess
 import sys
+import time
+from types import SimpleNamespace
 
+import grpc
+
+from flota.cli import events
+from flota.cli.filters import Filters
+from flota.v1.control_pb2 import EventsRequest
+from flota.v1.store_pb2 import SwarmEvent
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
@@ -92,3 +100,18 @@ async def lose_leadership(daemon: Daemon) -> None:
     await asyncio.sleep(0)
     leading.cancel()
     await asyncio.gather(leading, return_exceptions=True)
+
+
+async def test_events_during_the_silence_before_the_first_are_asked_for() -> None:
+    asked, opened = [], []
+
+    async def stream(request):
+        asked.append(request.since.ToNanoseconds())
+        opened.append(time.time_ns())
+        if len(asked) == 1:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        yield SwarmEvent()
+
+    session = SimpleNamespace(control=SimpleNamespace(Events=stream), doubt_manager=lambda: None)
+    await events.follow(session, EventsRequest(follow=True), events.EventPrinter(Filters((), ()), None), None)
+    assert asked[0] == 0 < asked[1] <= opened[0]

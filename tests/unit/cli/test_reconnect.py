@@ -7,6 +7,7 @@ import grpc
 import pytest
 
 from flota.client import logs, reconnect
+from flota.client.session import Session
 from flota.v1.logs_pb2 import LogOptions, LogSelector, SubscribeLogsMessage
 
 LOST = grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
@@ -35,7 +36,7 @@ async def test_a_quiet_watch_is_retried_for_30_seconds_after_its_loss(clock: Sim
         raise LOST
 
     with pytest.raises(grpc.aio.AioRpcError):
-        await reconnect.until_true(read)
+        await reconnect.until_true(Session("unix:///nowhere"), read)
     assert attempts == [4600, 4620, 4640]
 
 
@@ -50,7 +51,7 @@ async def test_quiet_logs_are_retried_for_30_seconds_after_their_loss(clock: Sim
         attempts.append(clock.now)
         raise LOST
 
-    session = SimpleNamespace(logs=SimpleNamespace(SubscribeLogs=subscribe))
+    session = SimpleNamespace(logs=SimpleNamespace(SubscribeLogs=subscribe), doubt_manager=lambda: None)
     with pytest.raises(grpc.aio.AioRpcError):
         await logs.follow(session, LogSelector(), LogOptions(follow=True), logs._Collector())
     assert attempts == [4600, 4620, 4640]

@@ -3,7 +3,9 @@
 The ssh of these tests is a script that runs `flota dial-stdio` for the daemon in the folder of the host's name.
 """
 
+import asyncio
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,17 +14,21 @@ from pathlib import Path
 import pytest
 
 from flota.cli.provisioning import remembering
-from flota.client import contexts
+from flota.client import contexts, ssh
 from flota.client.choice import DEFAULT_HOST, choose
+from flota.client.reconnect import until_true
+from flota.client.session import connect
 from flota.lab.machine import environment
-from flota.rpc.staleness import mark_stale
-from tests.unit.cli.conftest import Flota
+from flota.rpc.staleness import mark_stale, stale_reason
+from flota.v1.control_pb2 import GetClusterRequest
+from tests.unit.cli.conftest import Flota, Ran
 from tests.unit.cli.daemon import Daemon
 
 SSH = """#!/bin/sh
 while [ "$1" != -- ]; do shift; done
 case $3 in *--manager) flag=--manager ;; esac
 echo "Welcome to $2"
+echo $$ >"{folder}/$2/pid"
 exec {python} -m flota.cli -H "{folder}/$2/flota.sock" dial-stdio $flag
 """
 
@@ -73,22 +79,85 @@ def test_a_new_swarm_does_not_inherit_the_managers_of_its_context() -> None:
     assert contexts.load("a") == contexts.Context("a", ("ssh://a",), swarm="staging")
 
 
-def test_a_manager_without_a_leader_is_passed_over(flota: Flota, managers, monkeypatch) -> None:
-    a, _ = managers
+def test_a_variable_that_overrides_the_context_is_named(flota: Flota) -> None:
+    contexts.save(contexts.Context("prod", ("ssh://a",)))
+    assert "Warning: FLOTA_HOST is set, and overrides the current context" in flota("context", "use", "prod").err
+    listed = flota("context", "ls")
+    assert (f"commands go to {os.environ['FLOTA_HOST']}:" in listed.err, "*" in listed.out) == (True, False)
 
+
+def test_a_manager_that_does_not_answer_is_added_with_a_warning(flota: Flota, managers) -> None:
+    done = flota("context", "add", "prod", "ssh://gone", "ssh://a")
+    assert (done.status, "Warning: Cannot connect over SSH to gone" in done.err) == (0, True)
+    assert contexts.load("prod").hosts == ("ssh://gone", "ssh://a")
+
+
+def cut_off(manager: Daemon, monkeypatch) -> None:
     async def stale():
         mark_stale("no leader")
-        return a.cluster.store
+        return manager.cluster.store
 
-    monkeypatch.setattr(a.control, "_fresh", stale)
-    assert flota("-H", "ssh://a,b", "whoami", "--format", "{{.Host}}").lines == ["ssh://b"]
+    monkeypatch.setattr(manager.control, "_fresh", stale)
+
+
+def test_a_manager_without_a_leader_is_used_only_without_another(flota: Flota, managers, monkeypatch) -> None:
+    cut_off(managers[0], monkeypatch)
+    monkeypatch.setattr(ssh, "_HANDICAP", 60.0)
+    assert flota("-H", "ssh://a,b", "whoami", "--format", "{{.Host}}") == Ran(0, "ssh://b\n", "")
+    done = flota("-H", "ssh://a,gone", "whoami", "--format", "{{.Host}}")
+    assert done == Ran(0, "ssh://a\n", "flota: warning: this may be old: no leader\n")
+
+
+def test_a_session_leaves_a_manager_that_gets_cut_off(managers, monkeypatch) -> None:
+    monkeypatch.setattr("flota.client.session._SEARCH_PAUSE", 0.0)
+    monkeypatch.setattr(ssh, "_HEAD_START", 60.0)
+
+    async def work() -> None:
+        async with asyncio.timeout(60), connect("ssh://a,b") as session:
+
+            async def is_fresh(hear) -> bool:
+                return not stale_reason(await session.control.GetCluster(GetClusterRequest()).trailing_metadata())
+
+            assert await is_fresh(None)
+            cut_off(managers[0], monkeypatch)
+            await until_true(session, is_fresh)
+            assert session.tunnel.machine == "b"
+
+    asyncio.run(work())
+
+
+def test_a_silent_connection_is_left_though_ssh_keeps_it(managers, tmp_path: Path, monkeypatch) -> None:
+    """A master connection that was opened without ServerAliveInterval does."""
+
+    async def work() -> None:
+        async with asyncio.timeout(60), connect("ssh://a,b") as session:
+
+            async def answers(hear) -> bool:
+                return bool(await session.control.GetCluster(GetClusterRequest()))
+
+            await answers(None)
+            first = session.tunnel.machine
+            (tmp_path / first / "manager.sock").unlink()
+            os.kill(int((tmp_path / first / "pid").read_text()), signal.SIGSTOP)
+            await until_true(session, answers)
+            assert session.tunnel.machine != first
+
+    monkeypatch.setattr(ssh, "_MISSED_BEATS", 2)
+    asyncio.run(work())
+
+
+def test_a_login_without_an_end_is_given_up(flota: Flota, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "ssh").write_text("#!/bin/sh\nexec cat\n")
+    monkeypatch.setattr(ssh, "_ASKING_LOGIN", 0.1)
+    done = flota("-H", "ssh://a", "whoami")
+    assert (done.status, "Cannot connect over SSH to a: no answer" in done.err) == (1, True)
 
 
 def test_pipes_that_outlive_ssh_are_closed(managers, tmp_path: Path) -> None:
     """With ControlPersist the process that keeps the connection holds them."""
     os.mkfifo(end := tmp_path / "end")
-    ssh = tmp_path / "ssh"
-    ssh.write_text(ssh.read_text().replace("exec ", f"cat {end} &\nexec "))
+    script = tmp_path / "ssh"
+    script.write_text(script.read_text().replace("exec ", f"cat {end} &\nexec "))
     command = [sys.executable, "-m", "flota.cli", "-H", "ssh://a", "whoami"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     end.write_text("")

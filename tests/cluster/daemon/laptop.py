@@ -1,0 +1,95 @@
+"""A machine outside a lab's swarm, with a user's ssh configuration, and an sshd on each manager."""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from flota.lab import Lab, machine
+from flota.lab.lab import LabNode
+from tests.cluster.backups.servers import sshd
+
+PROGRAMS = Path(sys.executable).parent
+
+
+@dataclass
+class Running:
+    """A command in the background."""
+
+    process: subprocess.Popen[bytes]
+    log: Path
+
+    @property
+    def output(self) -> str:
+        return self.log.read_text()
+
+
+class Laptop:
+    """`ssh m1` logs in anew; `ssh shared-m1` goes through a master connection that stays."""
+
+    def __init__(self, node: LabNode, directory: Path, managers: Sequence[LabNode]) -> None:
+        self.node, self.directory = node, directory
+        self.started: list[Running] = []
+        self.servers: dict[str, ExitStack] = {}
+        config = f"StrictHostKeyChecking accept-new\nUserKnownHostsFile {directory}/known\nPort 2222\nUser root\n"
+        config += "Host shared-*\n ControlMaster auto\n ControlPath /run/master-%n\n ControlPersist yes\n"
+        for one in managers:
+            config += f"Host {one.name} shared-{one.name}\n HostName {one.address}\n"
+            config += f" IdentityFile {directory}/{one.name}/user\n"
+        (directory / "config").write_text(config)
+        # ssh finds the user's configuration through /etc/passwd, not through HOME.
+        (directory / "ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {directory}/config "$@"\n')
+        (directory / "ssh").chmod(0o755)
+        self.env = ["env", f"XDG_CONFIG_HOME={directory}/home", f"PATH={directory}:{PROGRAMS}:/usr/bin:/bin"]
+
+    def flota(self, *argv: str) -> str:
+        return self.node.exec([*self.env, "flota", *argv]).stdout.strip()
+
+    def refusal(self, *argv: str) -> str:
+        return self.node.exec([*self.env, "flota", *argv], check=False).stderr.strip()
+
+    def start(self, *argv: str) -> Running:
+        log = self.directory / f"{len(self.started)}.log"
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                machine.entering(self.node.pid, [*self.env, "flota", *argv]),
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env=self.node.variables(),
+                start_new_session=True,
+            )
+        self.started.append(Running(process, log))
+        return self.started[-1]
+
+    def end_commands(self) -> None:
+        for one in self.started:
+            if one.process.poll() is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(one.process.pid, signal.SIGKILL)
+                one.process.wait()
+
+
+@contextmanager
+def laptop_of(lab: Lab, directory: Path) -> Iterator[Laptop]:
+    """The lab's w1, taken out of the swarm."""
+    managers = [node for name, node in lab.nodes.items() if name.startswith("m")]
+    lab.nodes["w1"].flota("swarm", "leave")
+    managers[0].flota("node", "rm", "--force", "w1")
+    laptop = Laptop(lab.nodes["w1"], directory, managers)
+    with ExitStack() as stack:
+        for node in managers:
+            (directory / node.name).mkdir()
+            laptop.servers[node.name] = stack.enter_context(ExitStack())
+            laptop.servers[node.name].enter_context(sshd(node, directory / node.name))
+            key = directory / node.name / "user.pub"
+            # Login scripts may print something.
+            forced = f"echo Welcome; PATH={PROGRAMS}:$PATH; eval $SSH_ORIGINAL_COMMAND"
+            key.write_text(f'command="{forced}" {key.read_text()}')
+        stack.callback(laptop.end_commands)
+        yield laptop
