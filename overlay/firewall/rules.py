@@ -206,8 +206,8 @@ table inet flota {
 def inner_rules(near: str) -> str:
     """For the ingress network's namespace: connections that a program there makes to tasks.
 
-    They get the address of the node's end of the uplink (`near`). The namespace's own, such as the gateway's, belong
-    to every other node's namespace, too: tasks there would answer their own node.
+    They get the address of the node's end of the uplink (`near`). The namespace's own (INNER_ADDRESS, the gateway)
+    are in every other node's namespace, too: tasks there would answer their own node.
     """
     return f"""{remove_table("flota-inner")}
 table inet flota-inner {{

@@ -1,10 +1,12 @@
-"""TCP sockets of a namespace: unsent data and listeners.
+"""TCP sockets of a namespace: unsent data, listeners and connections.
 
 After a program has ended, the kernel still sends its buffered data and closes its connections in order, for as long as
 the namespace exists. So the namespace must stay until then: else the client never gets the rest of a response, and
 waits for it forever.
 """
 
+import socket
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +20,8 @@ _COUNTS = ("sockstat", "sockstat6")
 # include/net/tcp_states.h. Connections whose end the other side has not acknowledged: FIN_WAIT1, LAST_ACK, CLOSING.
 _UNACKNOWLEDGED = ("04", "09", "0B")
 _LISTEN = "0A"
+# Those on which a program still waits for data: ESTABLISHED, SYN_SENT.
+_OPEN = ("01", "02")
 # How 127.0.0.0/8 and ::1 end in /proc/net/tcp and tcp6, in this machine's byte order.
 _LOOPBACK = ("7F", "00000000000000000000000001000000")
 
@@ -33,6 +37,12 @@ def has_listener(own: int) -> bool:
     `own`: how many sockets are certainly flota's. Raises OSError.
     """
     return _count() > own and any(state == _LISTEN and not at.endswith(_LOOPBACK) for at, state in _sockets())
+
+
+def connected_addresses() -> set[str]:
+    """The own IPv4 addresses of open connections in the calling thread's namespace. Raises OSError."""
+    found = {at for at, state in _sockets() if state in _OPEN and len(at) == 8}
+    return {socket.inet_ntoa(int(at, 16).to_bytes(4, sys.byteorder)) for at in found}
 
 
 def _count() -> int:

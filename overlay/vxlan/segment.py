@@ -36,7 +36,7 @@ from flota.overlay.addresses import (
 )
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall import rules as firewall
-from flota.overlay.kernel import libnftables, namespaces, netlink
+from flota.overlay.kernel import libnftables, namespaces, netlink, sockets
 from flota.overlay.kernel.links import (
     ONE_QUEUE,
     UP,
@@ -56,7 +56,7 @@ from flota.overlay.kernel.rtnetlink import Attribute
 from flota.overlay.vxlan.entries import Entries
 from flota.overlay.vxlan.forwarding import Forwarding
 from flota.overlay.vxlan.refitting import set_mtu
-from flota.overlay.vxlan.renumbering import prune_bridge, route_retired
+from flota.overlay.vxlan.renumbering import kept_gateways, prune_bridge, release_gateways, route_bridge
 from flota.overlay.vxlan.underlay import Underlay, gateways, network_mtu, versions
 from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6
 from flota.v1.network_options import is_local
@@ -277,6 +277,7 @@ class Segment:
         had_uplink = self.uplink_number is not None or network.spec.internal
         if not network.spec.internal:
             self.add_gateways(network)
+            self._release_gateways(network)
             if had_uplink:
                 self._set_default_routes()
             else:
@@ -343,11 +344,23 @@ class Segment:
             for gateway in gateways(network)
             if gateway.version in self._entries.versions
         )
-        route_retired(self._routes, bridge, network)
+        route_bridge(self._routes, bridge, network)
 
     def prune_gateways(self, network: Network) -> None:
         """Be in no subnet that the network had before."""
-        prune_bridge(self._routes, self._entries.bridge, network)
+        prune_bridge(self._routes, self._entries.bridge, network, self._connected(network))
+        self._release_gateways(network)
+
+    def _release_gateways(self, network: Network) -> None:
+        if kept := kept_gateways(self._routes):
+            release_gateways(self._routes, kept - self._connected(network))
+
+    def _connected(self, network: Network) -> set[str]:
+        """The front door's ends of connections that may lead to a task from before the network has moved."""
+        if not (network.spec.ingress and network.retired.subnets):
+            return set()
+        with namespaces.entered(self._path, self._underlay.home):
+            return sockets.connected_addresses()
 
     def _join_underlay(self, network: Network, tunnels: Path | None) -> None:
         """The VXLAN device, as a port of the bridge. Its socket stays in the node's namespace, or in the tunnels'."""
