@@ -116,6 +116,18 @@ def default_route(index: int, gateway: str, *, table: int = _MAIN_TABLE, onlink:
     )
 
 
+def table_removal(table: int, version: int) -> Message:
+    """Of a routing table that has only a default route. Fine if there is none."""
+    return netlink.remove(
+        netlink.RTM_DELROUTE,
+        f"removal of routing table {table}",
+        family=_FAMILIES[version],
+        dst_len=0,
+        table=0,
+        attributes=[("RTA_TABLE", table)],
+    )
+
+
 def prefix_route(index: int, prefix: str, source: str = "") -> Message:
     """The route to `prefix` through the link behind `index`, for packets that get the address `source`."""
     network, _, length = prefix.partition("/")

@@ -9,7 +9,7 @@ from pathlib import Path
 from flota.overlay.addresses import hop_of_mark, node_hop, node_mac, node_mark
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces, netlink
-from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal
+from flota.overlay.kernel.links import default_route, family, mark_rule, mark_rule_removal, table_removal
 from flota.overlay.kernel.netlink import Message, RouteSocket
 from flota.overlay.vxlan.forwarding import Forwarding, ForwardingChange, difference
 
@@ -83,9 +83,9 @@ class Entries:
         for mac, vtep in change.drop_endpoints:
             messages += [self._forget_endpoint(mac, vtep, _MASTER), self._forget_endpoint(mac, vtep, _SELF)]
         messages += [self._forget_neighbour(address) for address in change.drop_neighbours]
-        messages += [
-            mark_rule_removal(node_mark(vtep), version) for vtep in change.drop_entries for version in self.versions
-        ]
+        for mark in map(node_mark, change.drop_entries):
+            for version in self.versions:
+                messages += [table_removal(mark, version), mark_rule_removal(mark, version)]
         messages += [
             netlink.put_neighbour(
                 f"forwarding entry {mac} → {vtep}", socket.AF_BRIDGE, self.vxlan, _STATIC, mac, vtep, _SELF | _MASTER

@@ -1,7 +1,9 @@
 """Machines that get other addresses, join again, or are cloned, with real containers."""
 
 import json
+import re
 import shutil
+import socket
 import subprocess
 
 import pytest
@@ -43,6 +45,29 @@ def nodes(manager: LabNode, form: str = "{{.Hostname}} {{.Status}} {{.Address}}"
 
 def doctor(node: LabNode) -> str:
     return node.flota("doctor", check=False)
+
+
+def bound_to(node: LabNode, address: str) -> list[str]:
+    """Lines of the kernel's state, in all of the node's namespaces, with an address as text, mark or MAC."""
+    shown = "ip -d link; ip address; ip neighbour show nud permanent; bridge fdb; nft list ruleset; ss -Htuln; "
+    shown += "for v in 4 6; do ip -$v route show table all; ip -$v rule; done"
+    everywhere = f"{shown}; for ns in /run/flota/netns/*; do nsenter --net=$ns sh -c '{shown}'; done"
+    packed = socket.inet_aton(address)
+    forms = rf"\b({re.escape(address)}|0x{packed.hex()}|{int.from_bytes(packed)}|02:66:{packed.hex(':')})\b"
+    return [line for line in node.exec(["sh", "-c", everywhere]).stdout.splitlines() if re.search(forms, line)]
+
+
+@pytest.mark.soak
+def test_no_kernel_keeps_a_nodes_former_address(make_lab) -> None:
+    lab: Lab = make_lab(1, 1)
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+    serve(m1, w1)
+    wait_until(lambda: answers(w1, m1.address), "the task answers through the manager")
+    assert any(line.startswith("default via") for line in bound_to(m1, w1.address))
+    renumber(w1)
+    for node in (m1, w1):
+        wait_until(lambda node=node: not bound_to(node, w1.address), f"{node.name} has forgotten the address", step=1)
+    assert answers(w1, m1.address)
 
 
 def test_a_worker_and_the_only_manager_get_new_addresses(make_lab) -> None:
