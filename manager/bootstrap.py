@@ -76,6 +76,7 @@ def create_cluster(
         id=cluster_id,
         spec=default_spec(init.spec),
         address_pools=_pools(init),
+        has_named_pools=any(":" not in pool for pool in init.address_pools),
         subnet_length=init.subnet_length or DEFAULT_LENGTH,
         data_path_port=init.data_path_port or DEFAULT_DATA_PATH_PORT,
         feature_level=LEVEL,

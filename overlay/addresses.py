@@ -21,7 +21,7 @@ UPLINK_RANGE = "169.254.192.0/18"
 MAX_UPLINKS = 8192
 # The same for IPv6, and for next hops; unique local, beside the one that WireGuard's ends have (wireguard/keys.py).
 UPLINK_RANGE_IPV6 = "fd7a:f108::/64"
-# What programs in the ingress network's own namespace connect from. Unlike a gateway it never moves, and no task sees it.
+# What programs in the ingress network's own namespace connect from. Unlike a gateway it never moves.
 INNER_ADDRESS = "169.254.191.1"
 _HOPS_IPV6 = int(ipaddress.IPv6Address("fd7a:f108:0:1::"))
 

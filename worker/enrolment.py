@@ -14,6 +14,7 @@ from flota.base.background import cancel, essential, lasting
 from flota.door.door import Door
 from flota.overlay import Network
 from flota.rpc.auth.identity import Identity
+from flota.v1.dispatcher_pb2 import LocalSubnets
 from flota.v1.network_devices import reported
 from flota.v1.objects_pb2 import NodeDescription, NodeReach
 from flota.v1.process_pb2 import WorkerConfig
@@ -60,6 +61,7 @@ class Enrolment:
         runtime: Runtime,
         shutting_down: Callable[[], bool],
         leases: Leases,
+        offer_subnets: Callable[[LocalSubnets], None],
     ) -> None:
         """`network` and `takers` get the managers' assignments first, then `tasks`, which depend on them.
 
@@ -71,6 +73,7 @@ class Enrolment:
         self._images = images
         self._runtime = runtime
         self._shutting_down = shutting_down
+        self._offer_subnets = offer_subnets
         self._session_messages = words
         self.identity = Identity(Path(config.identity_directory))
         # This node's, as managers have them.
@@ -215,6 +218,7 @@ class Enrolment:
             self._network.encryption.confirmed(message.node.description.tunnel_keys)
             self._addresses.on_message(message)
             self._images.use_registries(message.registry_mirrors, message.insecure_registries)
+            self._offer_subnets(message.local_subnets)
 
     async def _in_force(self) -> None:
         """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""

@@ -5,18 +5,18 @@ machine is known to be gone, and is a clone if that one goes on sending heartbea
 (node/clone.py), so the verdict needs proof. Two heartbeats after the claim are proof: a worker has one heartbeat under
 way at a time, so the second was sent after the claim had arrived, however long messages were queued.
 
-A clone that comes while the original is off or cut off gets the node. If the original returns soon, it takes the node
-back, and the clone is a claimant again.
+A clone that comes while the original is off or cut off gets the node. If the original returns within a day, it takes
+the node back, and the clone is a claimant again. Later the volumes that matter are more likely those of the machine
+that has been the node since. Which machines had a node is in the store, so it does not depend on the leader.
 """
 
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from flota.manager.clock import seconds
+from flota.manager.clock import seconds, timestamp
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
-from flota.v1.node_addresses import ORIGINAL_WITHIN
-from flota.v1.objects_pb2 import Node, NodeDescription
+from flota.v1.objects_pb2 import FormerMachine, Node, NodeDescription
 from flota.v1.types_pb2 import NodeState
 
 _PROOF = 2
@@ -26,6 +26,8 @@ RETURN_WITHIN, RESTART_WITHIN = 5.0, 30.0
 # Seconds for which a claim or a clone is remembered after it was last heard of. Clones report every three.
 _REMEMBERED = 12.0
 _MOST_PER_NODE = 16
+# Seconds in which a machine that has lost its node to a clone takes it back.
+BACK_WITHIN = 24 * 3600.0
 
 
 class Machine(NamedTuple):
@@ -33,11 +35,56 @@ class Machine(NamedTuple):
 
     boot_id: str
     address: str
+    hardware_id: str = ""
 
     @classmethod
-    def of(cls, description: NodeDescription) -> "Machine":
+    def of(cls, told: NodeDescription | FormerMachine) -> "Machine":
         """The machine that has described itself."""
-        return cls(description.boot_id[:64], description.data_path_address[:64])
+        return cls(told.boot_id[:64], told.data_path_address[:64], told.hardware_id[:64])
+
+    def differs_from(self, other: "Machine") -> bool:
+        """Whether it is another boot, or at another address."""
+        return _differ(self.boot_id, other.boot_id) or _differ(self.address, other.address)
+
+
+def note_machine(node: Node, successor: Machine, wall: float) -> None:
+    """Update `former_machines` of a node that is about to get the successor's description."""
+    holder = Machine.of(node.description)
+    if not successor.differs_from(holder):
+        return
+    formers = _formers(node, wall)
+    place = _place_of(successor, holder, formers)
+    if place is not None:
+        del formers[place:]
+    elif len(formers) < _MOST_PER_NODE:
+        boot_id, address, hardware_id = holder
+        lost_at = timestamp(wall)
+        formers.append(
+            FormerMachine(boot_id=boot_id, data_path_address=address, hardware_id=hardware_id, lost_at=lost_at)
+        )
+    del node.former_machines[:]
+    node.former_machines.extend(formers)
+
+
+def _formers(node: Node, wall: float) -> list[FormerMachine]:
+    return [one for one in node.former_machines if wall < seconds(one.lost_at) + BACK_WITHIN]
+
+
+def _place_of(claimant: Machine, holder: Machine, formers: list[FormerMachine]) -> int | None:
+    """Where the claimant is among those that had the node before the holder."""
+    return next((place for place, one in enumerate(formers) if _is_same(Machine.of(one), claimant, holder)), None)
+
+
+def _is_same(earlier: Machine, claimant: Machine, holder: Machine) -> bool:
+    if _differ(earlier.hardware_id, claimant.hardware_id):
+        return False
+    if earlier.boot_id == claimant.boot_id and not _differ(earlier.address, claimant.address):
+        return True
+    # Machines are mostly switched off to be cloned. Then their hardware tells the original, or else its address.
+    if earlier.hardware_id == claimant.hardware_id and _differ(holder.hardware_id, claimant.hardware_id):
+        return True
+    is_at_home = earlier.address == claimant.address and _differ(holder.address, claimant.address)
+    return is_at_home and _differ(earlier.boot_id, holder.boot_id)
 
 
 @dataclass(slots=True)
@@ -54,26 +101,6 @@ class _Contest:
     claims: dict[Machine, _Claim] = field(default_factory=dict)
     # Address → when it was last heard of.
     clones: dict[str, float] = field(default_factory=dict)
-    # Machines that had the node → when they lost it to another one; the earliest first.
-    displaced: dict[Machine, float] = field(default_factory=dict)
-
-    def give_back(self, claimant: Machine, holder: Machine) -> bool:
-        """Whether the claimant had the node before the holder; then all that came after it are forgotten."""
-        for place, earlier in enumerate(self.displaced):
-            has_run_on = earlier.boot_id == claimant.boot_id and not _differ(earlier.address, claimant.address)
-            # Machines are mostly switched off to be cloned; then only the address tells which one is the original.
-            is_at_home = _differ(earlier.boot_id, holder.boot_id) and earlier.address == claimant.address
-            if has_run_on or (is_at_home and _differ(holder.address, claimant.address)):
-                self.displaced = dict(list(self.displaced.items())[:place])
-                self.claims.clear()
-                return True
-        return False
-
-    def hand_over(self, holder: Machine, now: float) -> None:
-        """Another machine gets the node. Claims against the holder say nothing about that one."""
-        self.claims.clear()
-        if len(self.displaced) < _MOST_PER_NODE:
-            self.displaced[holder] = now
 
 
 class Clones:
@@ -91,10 +118,13 @@ class Clones:
         Raises AlreadyExists (it is a clone), Unavailable (that is not known yet).
         """
         last = Machine(*live.machine) if live is not None else Machine.of(node.description)
+        if not claimant.differs_from(last):
+            return
+        if _place_of(claimant, last, _formers(node, wall)) is not None:
+            self._hand_over(node.id, now)
+            return
         rebooted = _differ(last.boot_id, claimant.boot_id)
         moved = _differ(last.address, claimant.address)
-        if not (rebooted or moved) or self._contest(node.id, now).give_back(claimant, last):
-            return
         claim = self._claim(node.id, claimant, live, now)
         name, there = node.description.hostname or node.id, last.address or node.status.address
         if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
@@ -113,7 +143,11 @@ class Clones:
                 f"node {name} may still be running at {there}: waiting to see whether it has moved here, or this "
                 "machine is a clone of it"
             )
-        self._contests[node.id].hand_over(last, now)
+        self._hand_over(node.id, now)
+
+    def _hand_over(self, node_id: str, now: float) -> None:
+        """Claims against the last machine say nothing about the next one."""
+        self._contest(node_id, now).claims.clear()
 
     def report(self, node_id: str, address: str, now: float) -> None:
         """A clone of the node runs at this address."""
@@ -143,7 +177,6 @@ class Clones:
         contest = self._contests.setdefault(node_id, _Contest())
         contest.claims = {who: claim for who, claim in contest.claims.items() if claim.last > now - _REMEMBERED}
         contest.clones = {where: last for where, last in contest.clones.items() if last > now - _REMEMBERED}
-        contest.displaced = {who: when for who, when in contest.displaced.items() if when > now - ORIGINAL_WITHIN}
         return contest
 
 

@@ -21,7 +21,7 @@ class Session:
         self.outbox: Outbox | None = None
         self.ended = False
         # Boot id and data path address of its worker's machine, and how many heartbeats that has sent (clones.py).
-        self.machine = ("", "")
+        self.machine = ("", "", "")
         self.heartbeats = 0
         # The managers its worker was last told of.
         self.managers: list[Peer] = []

@@ -21,6 +21,7 @@ from flota.manager.dispatcher.clones import Clones, Machine
 from flota.manager.dispatcher.connection_draining import ConnectionDraining
 from flota.manager.dispatcher.image_holders import ImageHolders
 from flota.manager.dispatcher.image_rights import needed_by
+from flota.manager.dispatcher.local_subnets import OfferedSubnets
 from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.namesakes import Namesakes
@@ -80,6 +81,7 @@ class Term:
         self._presence = Presence(rng, self._moved, own_node_id, unreachable)
         self._own_node_id = own_node_id
         self._clones = Clones()
+        self._offered = OfferedSubnets(store)
         # Of the managers that were heard of: when each got its present address, in wall seconds.
         self._moved_at: dict[str, int] = {}
         self._namesakes = Namesakes(store, clock)
@@ -203,6 +205,7 @@ class Term:
                     succeeds_to_floating_addresses=self._succeeds(node.id),
                     registry_mirrors=self._spec().registry_mirrors,
                     insecure_registries=self._spec().insecure_registries,
+                    local_subnets=self._offered.current,
                 )
                 yield sent
                 session.managers = list(sent.managers)
@@ -349,6 +352,8 @@ class Term:
     async def _follow(self) -> None:
         while True:
             try:
+                await go_through(self._offered.begin())
+                self._notify_all()
                 await go_through(self._assignments.begin())
                 self._catch_up()
                 self._knows_all.set()
@@ -375,6 +380,8 @@ class Term:
         events = [self._events.popleft() for _ in range(min(count, len(self._events)))]
         self._assignments.note(events)
         for event in events:
+            if self._offered.note(event):
+                self._notify_all()
             if isinstance(event.object, Node):
                 self._note_node(event.object, event)
             elif isinstance(event.object, Cluster):
@@ -385,8 +392,11 @@ class Term:
                     or event.old.floating_address_successors != event.object.floating_address_successors
                     or _registries(event.old.spec) != _registries(event.object.spec)
                 ):
-                    for session in self._presence.sessions():
-                        session.notify()
+                    self._notify_all()
+
+    def _notify_all(self) -> None:
+        for session in self._presence.sessions():
+            session.notify()
 
     def _note_node(self, node: Node, event: Event) -> None:
         if event.kind == StoreAction.KIND_REMOVE:
@@ -430,8 +440,7 @@ class Term:
         managers, root_ca = self._ask_managers(), self._ask_root_ca()
         if managers != self._managers or root_ca != self._root_ca:
             self._managers, self._root_ca = managers, root_ca
-            for session in self._presence.sessions():
-                session.notify()
+            self._notify_all()
 
     # What follows from it.
 
@@ -510,6 +519,7 @@ class Term:
             or list(sent.floating_addresses) != self._floating_addresses(node.id)
             or sent.succeeds_to_floating_addresses != self._succeeds(node.id)
             or _registries(sent) != _registries(self._spec())
+            or self._offered.current not in (None, sent.local_subnets)
         )
 
     def _spec(self) -> ClusterSpec:

@@ -82,6 +82,7 @@ def _set_pools(cluster: Cluster, change: SubnetChange) -> None:
             raise InvalidArgument.of("address pool", text, why)
     cluster.address_pools[:] = sorted(texts, key=lambda text: ":" in text)
     cluster.subnet_length = length
+    cluster.has_named_pools |= any(":" not in text for text in change.address_pools)
 
 
 def _ingress_subnet(tx: Transaction, text: str, ingress: Network | None) -> IPv4Network:

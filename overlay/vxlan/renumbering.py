@@ -4,8 +4,8 @@ A network gets further subnets when it is full, and other ones when it is renumb
 a retired subnet only the addresses still in use stay on the link; the rest leads out again, to the machines that have
 it. New routes are added before old ones are removed. Blocking: runs on the overlay's kernel thread.
 
-A socket whose address is removed hangs without a reset. So the front door's connections to tasks do not have a gateway's
-address; one that does (it is older than this worker's routes) keeps that single address on `lo` until it ends.
+A socket whose address is removed hangs without a reset. So the front door's connections to tasks do not have a
+gateway's address; one that does (it is older than these routes) keeps that single address on `lo` until it ends.
 """
 
 import socket

@@ -1,9 +1,12 @@
 """The description of the machine that a worker sends to the managers."""
 
 import asyncio
+import hashlib
 import os
 import platform
 from collections.abc import Callable, Iterable, Mapping
+from functools import cache
+from pathlib import Path
 
 from flota.base.notifier import Notifier
 from flota.base.stored import release
@@ -17,6 +20,7 @@ from flota.worker.agent.node_pressure import Gauge
 
 _VERSION = release()
 _MOMENT = 0.05
+_PRODUCT_UUID = Path("/sys/class/dmi/id/product_uuid")
 
 
 class Description:
@@ -118,6 +122,7 @@ def describe(
         tls_info=_tls_info(identity) if identity is not None else None,
         data_path_address=config.data_path_address,
         boot_id=config.boot_id,
+        hardware_id=hardware_id(_PRODUCT_UUID),
         moved_at=config.moved_at,
         volumes=volumes,
         tunnel_keys=tunnel_keys,
@@ -134,6 +139,15 @@ def describe(
         address_ranges=address_ranges,
         renumbers_networks=True,
     )
+
+
+@cache
+def hardware_id(uuid_file: Path) -> str:
+    """A digest, as only root may read the UUID; empty on a machine without one."""
+    try:
+        return hashlib.sha256(uuid_file.read_bytes()).hexdigest()[:16]
+    except OSError:
+        return ""
 
 
 def generic_resources(words: Iterable[str]) -> list[GenericResource]:

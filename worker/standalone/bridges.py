@@ -14,9 +14,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
+import structlog
+
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer
+from flota.v1.dispatcher_pb2 import AssignmentChange, LocalSubnets, NetworkPeer
 from flota.v1.ids import container_id
 from flota.v1.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
 from flota.v1.objects_pb2 import Network, Task
@@ -26,6 +28,8 @@ from flota.v1.types_pb2 import NetworkAttachment
 from flota.worker.standalone import addresses, subnets
 from flota.worker.standalone.network_attachments import NetworkAttachments
 from flota.worker.standalone.records import Records
+
+_log = structlog.get_logger("containers")
 
 
 class Overlay(Protocol):
@@ -58,6 +62,9 @@ class Bridges:
         """Networks are stored in `directory`; `avoided` reads the ranges that subnets keep clear of. Raises OSError."""
         self._avoided = avoided
         self._records = Records(directory, Network)
+        # Kept, as containers also start while no manager answers.
+        self._offers = Records(directory.with_name("local-subnets"), LocalSubnets)
+        self._offered = next(self._offers.all(), LocalSubnets())
         self._overlay = overlay
         self._swarm = places
         self._networks: dict[str, Network] = {}
@@ -89,12 +96,23 @@ class Bridges:
                 self._swarm.hold(task.id, [one.network_id for one in given])
         self._keep_bridge_clear()
 
+    def offer(self, offered: LocalSubnets) -> None:
+        """Choose from these subnets from now on; none means that the managers have not told."""
+        if not offered.subnets or offered == self._offered:
+            return
+        self._offered = offered
+        try:
+            self._offers.save("offered", offered)
+            self._keep_bridge_clear()
+        except OSError as error:
+            _log.warning("cannot store the subnets for networks of this node", reason=str(error))
+
     def _keep_bridge_clear(self) -> None:
         """Move the network `bridge` out of a collision while no container is on it. Raises OSError."""
         if any(one.network_id == BRIDGE for given in self._attachments.values() for one in given):
             return
         bridge = self._networks[BRIDGE]
-        config = subnets.for_predefined(bridge.ipam[0], self._subnets(), self._avoided())
+        config = subnets.for_predefined(bridge.ipam[0], self._subnets(), self._avoided(), self._offered.subnets)
         if config != bridge.ipam[0]:
             moved = Network(id=BRIDGE, spec=bridge.spec, ipam=[config], local=True, renumbering=bridge.renumbering + 1)
             self._records.save(BRIDGE, moved)
@@ -138,7 +156,7 @@ class Bridges:
             raise AlreadyExists(f"network with name {name} already exists")
         made = Network(id=secrets.token_hex(32), spec=spec, local=True)
         made.meta.created_at.GetCurrentTime()
-        made.ipam.extend(subnets.choose(spec, self._subnets(), self._avoided()))
+        made.ipam.extend(subnets.choose(spec, self._subnets(), self._avoided(), self._offered.subnets))
         self._records.save(made.id, made)
         self._networks[made.id] = made
         self._overlay.set_local(list(self._networks.values()))

@@ -7,25 +7,24 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.specs.errors import SpecError
+from flota.specs.local_subnets import DOCKER, Source
 from flota.specs.rules.network import Subnet, check_network
 from flota.v1.address_ranges import parsed
 from flota.v1.network_options import is_in_lan
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
 
-# Docker's own: a /16 each, the first for the predefined network.
-_POOL = [IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
-_POOL += list(IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
-# For machines with routes to all of those: the end of 10.0.0.0/8, which swarms use last, and of RFC 6598's range.
-_SPARE = [one for text in ("10.255.0.0/16", "100.127.0.0/16") for one in IPv4Network(text).subnets(new_prefix=20)]
-PREDEFINED = IpamConfig(subnet=str(_POOL[0]), gateway=str(_POOL[0][1]))
+PREDEFINED = IpamConfig(subnet=str(DOCKER[0]), gateway=str(DOCKER[0][1]))
 
 
-def choose(spec: NetworkSpec, used: Iterable[str], avoided: Iterable[str] = ()) -> list[IpamConfig]:
+def choose(
+    spec: NetworkSpec, used: Iterable[str], avoided: Iterable[str] = (), offered: Sequence[str] = ()
+) -> list[IpamConfig]:
     """Those of the spec, and a free one for each IP version that it has none of; IPv4 first.
 
     `used` are the subnets of the node's other networks, `avoided` the addresses and routes of nodes, which only a
-    subnet of the spec may overlap. Raises InvalidArgument, ResourceExhausted.
+    subnet of the spec may overlap, `offered` what the managers let it choose from.
+    Raises InvalidArgument, ResourceExhausted.
     """
     given = [(_parsed(config), config) for config in spec.ipam if config.subnet]
     if is_in_lan(spec):
@@ -41,7 +40,7 @@ def choose(spec: NetworkSpec, used: Iterable[str], avoided: Iterable[str] = ()) 
             raise InvalidArgument.of("subnet", config.subnet, "it overlaps another network of this node")
     for version in (4, 6) if spec.ipv6_enabled else (4,):
         if not any(subnet.version == version for subnet, _ in given):
-            pool = _clear_first(parsed(avoided)) if version == 4 else _unique_local()
+            pool = _choices(parsed(avoided), offered) if version == 4 else _unique_local()
             given.append((_free(pool, taken), IpamConfig()))
     return [
         IpamConfig(
@@ -54,20 +53,29 @@ def choose(spec: NetworkSpec, used: Iterable[str], avoided: Iterable[str] = ()) 
     ]
 
 
-def for_predefined(present: IpamConfig, used: Iterable[str], avoided: Iterable[str]) -> IpamConfig:
-    """The subnet of the network `bridge`: the present one, unless it collides and another is free."""
+def for_predefined(
+    present: IpamConfig, used: Iterable[str], avoided: Iterable[str], offered: Sequence[str] = ()
+) -> IpamConfig:
+    """The subnet of the network `bridge`: the present one, unless it collides or is not offered."""
     ranges = parsed(avoided)
-    if any(map(ip_network(present.subnet).overlaps, ranges)):
-        with suppress(ResourceExhausted):
-            subnet = _free((*_POOL, *_SPARE), [*ranges, *parsed(used)])
-            return IpamConfig(subnet=str(subnet), gateway=str(subnet[1]))
+    choices = _choices(ranges, offered)
+    if offered and present.subnet not in offered:
+        # In a pool that is too small, it rather has the addresses of a network of the swarm than those of machines.
+        choices += parsed(offered)
+    elif not any(map(ip_network(present.subnet).overlaps, ranges)):
+        return present
+    with suppress(ResourceExhausted):
+        subnet = _free(choices, parsed(one for one in used if one != present.subnet))
+        return IpamConfig(subnet=str(subnet), gateway=str(subnet[1]))
     return present
 
 
-def _clear_first(avoided: Sequence[Subnet]) -> list[Subnet]:
-    """The pool's subnets that overlap none of `avoided`; the spare ones only stand in for those that do."""
-    clear: list[Subnet] = [one for one in (*_POOL, *_SPARE) if not any(map(one.overlaps, avoided))]
-    return clear[: len(_POOL)]
+def _choices(avoided: Sequence[Subnet], offered: Sequence[str]) -> list[Subnet]:
+    """The IPv4 subnets that overlap none of `avoided`. A node that was never offered any has Docker's."""
+    if offered:
+        return [one for one in parsed(offered) if not any(map(one.overlaps, avoided))]
+    source = Source()
+    return list(source.clear_of(source.span(one) for one in avoided if isinstance(one, IPv4Network)))
 
 
 def _parsed(config: IpamConfig) -> Subnet:

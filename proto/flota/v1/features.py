@@ -17,7 +17,7 @@
 |   | images: mirrors and insecure registries, which nodes have fetched an update's, those that only one node has;
 |   | networks: other address pools, renumbered networks, whether tunnels between nodes are required;
 |   | users: invitations, renewed certificates, the dashboard's route, single sign-on and sessions;
-|   | notifiers; Raft's ticks |
+|   | notifiers; Raft's ticks; the machines that had a node |
 """
 
 LEVEL = 4

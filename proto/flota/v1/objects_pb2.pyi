@@ -168,6 +168,7 @@ class NodeDescription(_message.Message):
     RENUMBERS_NETWORKS_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
     MOVED_AT_FIELD_NUMBER: _builtins.int
+    HARDWARE_ID_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -187,6 +188,8 @@ class NodeDescription(_message.Message):
     """Random, and new whenever its machine boots: two machines with one disk differ in it. Empty = an older worker."""
     moved_at: _builtins.int
     """When it got its present address in place of another one (Unix seconds); 0 = never, or it is called by a DNS name."""
+    hardware_id: _builtins.str
+    """Digest of the UUID that the machine's firmware or hypervisor has given it; a clone has another. Empty = none."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -259,10 +262,11 @@ class NodeDescription(_message.Message):
         renumbers_networks: _builtins.bool = ...,
         boot_id: _builtins.str = ...,
         moved_at: _builtins.int = ...,
+        hardware_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -565,6 +569,7 @@ class Node(_message.Message):
     ARRIVAL_HANDLED_FIELD_NUMBER: _builtins.int
     REPLACED_NODE_ID_FIELD_NUMBER: _builtins.int
     CLONES_FIELD_NUMBER: _builtins.int
+    FORMER_MACHINES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     """The role it has; follows spec.desired_role."""
@@ -592,6 +597,10 @@ class Node(_message.Message):
     def clones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Addresses of machines that run a copy of its disk, and were refused. Filled in by the leader when it answers; never stored."""
 
+    @_builtins.property
+    def former_machines(self) -> _containers.RepeatedCompositeFieldContainer[Global___FormerMachine]:
+        """Those that had the node before the present one, the earliest first (manager/dispatcher/clones.py)."""
+
     def __init__(
         self,
         *,
@@ -607,14 +616,47 @@ class Node(_message.Message):
         arrival_handled: _builtins.bool = ...,
         replaced_node_id: _builtins.str = ...,
         clones: _abc.Iterable[_builtins.str] | None = ...,
+        former_machines: _abc.Iterable[Global___FormerMachine] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager_status", b"manager_status", "meta", b"meta", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class FormerMachine(_message.Message):
+    """FormerMachine has lost a node to another machine or boot, which may be its clone."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BOOT_ID_FIELD_NUMBER: _builtins.int
+    DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
+    HARDWARE_ID_FIELD_NUMBER: _builtins.int
+    LOST_AT_FIELD_NUMBER: _builtins.int
+    boot_id: _builtins.str
+    """As in NodeDescription."""
+    data_path_address: _builtins.str
+    hardware_id: _builtins.str
+    @_builtins.property
+    def lost_at(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        boot_id: _builtins.str = ...,
+        data_path_address: _builtins.str = ...,
+        hardware_id: _builtins.str = ...,
+        lost_at: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lost_at", b"lost_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "data_path_address", b"data_path_address", "hardware_id", b"hardware_id", "lost_at", b"lost_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FormerMachine: _TypeAlias = FormerMachine  # noqa: Y015
 
 @_typing.final
 class JobStatus(_message.Message):
@@ -1664,6 +1706,7 @@ class Cluster(_message.Message):
     FLOATING_ADDRESS_SUCCESSORS_FIELD_NUMBER: _builtins.int
     CERTIFICATE_RETRIES_FIELD_NUMBER: _builtins.int
     RENUMBERING_FIELD_NUMBER: _builtins.int
+    HAS_NAMED_POOLS_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     subnet_length: _builtins.int
@@ -1676,6 +1719,8 @@ class Cluster(_message.Message):
     """Rises when a leader begins to look after them: what an earlier one still had in hand is refused then."""
     internal_root: _builtins.bytes
     """PEM of the root that certificates for internal_domains rest on."""
+    has_named_pools: _builtins.bool
+    """A user has named the IPv4 pools: networks of one node come from them, too."""
     @_builtins.property
     def meta(self) -> _types_pb2.Meta: ...
     @_builtins.property
@@ -1734,11 +1779,12 @@ class Cluster(_message.Message):
         floating_address_successors: _abc.Iterable[_builtins.str] | None = ...,
         certificate_retries: _abc.Mapping[_builtins.str, Global___CertificateRetry] | None = ...,
         renumbering: Global___Renumbering | None = ...,
+        has_named_pools: _builtins.bool = ...,
         sessions: _abc.Mapping[_builtins.str, _sessions_pb2.BrowserSession] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta", "renumbering", b"renumbering", "root_ca", b"root_ca", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_pools", b"address_pools", "certificate_retries", b"certificate_retries", "data_path_port", b"data_path_port", "feature_level", b"feature_level", "floating_address_successors", b"floating_address_successors", "floating_address_terms", b"floating_address_terms", "floating_addresses", b"floating_addresses", "has_named_pools", b"has_named_pools", "id", b"id", "internal_root", b"internal_root", "meta", b"meta", "removed_nodes", b"removed_nodes", "renumbering", b"renumbering", "root_ca", b"root_ca", "sessions", b"sessions", "spec", b"spec", "subnet_length", b"subnet_length", "unlock_key", b"unlock_key", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

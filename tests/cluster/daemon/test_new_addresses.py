@@ -174,6 +174,7 @@ def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> 
     lab: Lab = make_lab(1, 2, heartbeat=1)
     m1, original, clone = lab.nodes["m1"], lab.nodes[of], lab.nodes["w2"]
     serve(m1, original)
+    node_id = original.flota("info", "--format", "{{.Swarm.NodeID}}").strip()
     lab.kill("w2")
     lab.kill(of)
     shutil.rmtree(clone.disk / "flota")
@@ -181,6 +182,16 @@ def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> 
     lab.start("w2")
     leader = clone if of == "m1" else m1
     wait_until(lambda: nodes(leader).count(f"w2 Ready {clone.address}") == 1, "the clone is the node", step=0.5)
+    if of == "w1":
+        # The next leader knows only what is in the store.
+        def ready_since() -> str:
+            form = '{{if eq .Status.State "ready"}}{{.UpdatedAt}}{{end}}'
+            return m1.flota("node", "inspect", "--format", form, node_id, check=False).strip()
+
+        before = ready_since()
+        lab.kill("m1")
+        lab.start("m1")
+        wait_until(lambda: ready_since() not in ("", before), "the clone has a session with the next leader")
     lab.start(of)
     wait_until(lambda: "is a clone and takes no part" in doctor(clone), "the clone knows", step=1)
     wait_until(lambda: f"{of} Ready {original.address}" in nodes(m1), "the original is the node", step=0.5)

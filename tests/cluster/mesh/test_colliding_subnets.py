@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -89,3 +90,34 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
     }
     left = "ls /run/flota/netns /run/flota/tunnels/netns; ss -uln"
     wait_until(lambda: not re.search("trial|:5182[01]", w1.exec(["sh", "-c", left], check=False).stdout), "no trial")
+
+
+def test_bridges_avoid_other_nodes_and_come_from_a_named_pool(make_lab: Callable[..., Lab]) -> None:
+    lab = make_lab(1, 1)
+    m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
+
+    def docker(path: str, body: object = None) -> Any:
+        asking = ["curl", "-s", "--unix-socket", "/run/flota/docker.sock", f"http://flota/{path}"]
+        return json.loads(
+            w1.exec([*asking, *(["--json", json.dumps(body)] if body is not None else [])]).stdout or "{}"
+        )
+
+    def subnet(network: str) -> str:
+        return str(docker(f"networks/{network}")["IPAM"]["Config"][0]["Subnet"])
+
+    assert subnet("bridge") == "172.17.0.0/16"
+    m1.exec(["ip", "address", "add", "172.17.3.3/24", "dev", "eth0"])
+    wait_until(lambda: subnet("bridge") == "172.18.0.0/16", "the bridge avoids the other node")
+
+    container = docker("containers/create", {"Image": "busybox", "Cmd": ["sleep", "999"]})["Id"]
+    docker(f"containers/{container}/start", {})
+    m1.flota("swarm", "update", "--default-addr-pool", "10.200.0.0/16")
+    wait_until(lambda: b"10.200." in (w1.disk / "flota/local-subnets/offered").read_bytes(), "the worker is told")
+    assert subnet("bridge") == "172.18.0.0/16", "a container is on it"
+
+    lab.kill("m1")
+    lab.kill("w1")
+    lab.start("w1")
+    wait_until(lambda: w1.exec(["flota", "info"], check=False).returncode == 0, "the worker is back")
+    docker("networks/create", {"Name": "own"})
+    assert (subnet("bridge"), subnet("own")) == ("10.200.255.0/24", "10.200.254.0/24")

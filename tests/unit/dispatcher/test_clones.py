@@ -1,9 +1,11 @@
 """Two machines with one disk, and one machine that has moved."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from flota.manager.clock import timestamp
-from flota.manager.dispatcher.clones import RESTART_WITHIN, RETURN_WITHIN, Clones, Machine
+from flota.manager.dispatcher.clones import BACK_WITHIN, RESTART_WITHIN, RETURN_WITHIN, Clones, Machine, note_machine
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
 from flota.v1.dispatcher_pb2 import ReportCloneRequest
@@ -110,17 +112,32 @@ async def test_an_original_that_returns_takes_the_node_back(swarm: Swarm, clone,
         await swarm.agent("w1").connect(told)
 
 
-@pytest.mark.parametrize(
-    ("moved", "claimant", "when"),
-    [
-        (Machine("b", "10.1.0.2"), Machine("a", "10.1.0.1"), 301),
-        (Machine("a", "10.1.0.2"), Machine("c", "10.1.0.1"), 1),
-    ],
-    ids=["after minutes", "the node has moved while it ran"],
-)
-def test_the_former_address_gives_no_right_to_the_node(moved: Machine, claimant: Machine, when: int) -> None:
-    clones, node, live = Clones(), Node(id="w1", description=ORIGINAL), Session("w1", "s")
-    node.status.state, live.machine = DOWN, moved
-    clones.check(node, moved, moved.address, None, False, 0, 0)
-    with pytest.raises(Unavailable):
-        clones.check(node, claimant, claimant.address, live, False, when, when)
+def had(*machines: Machine) -> Node:
+    """A node as it is stored after these machines had it in turn, at the time 0."""
+    node = Node(id="w1")
+    for one in machines:
+        note_machine(node, one, 0)
+        told = node.description
+        told.boot_id, told.data_path_address, told.hardware_id = one
+    return Node.FromString(node.SerializeToString())
+
+
+HOME, AWAY, THIRD = "10.1.0.1", "10.1.0.2", "10.1.0.3"
+TAKEN_BACK = {
+    "after hours": ([("a", HOME), ("b", AWAY)], ("c", HOME), BACK_WITHIN - 1, True),
+    "after a day": ([("a", HOME), ("b", AWAY)], ("a", HOME), BACK_WITHIN, False),
+    "the clone has booted often": ([("a", HOME), *((f"b{n}", AWAY) for n in range(40))], ("c", HOME), 1, True),
+    "the node has moved while it ran": ([("a", HOME), ("a", AWAY)], ("c", HOME), 1, False),
+    "the original has a new lease": ([("a", HOME, "x"), ("b", AWAY, "y")], ("c", THIRD, "x"), 1, True),
+    "a clone at the node's former address": ([("a", HOME, "x"), ("b", AWAY, "x")], ("c", HOME, "y"), 1, False),
+    "containers of one machine": ([("a", HOME, "x"), ("b", AWAY, "x")], ("c", THIRD, "x"), 1, False),
+    "the clone tries again": ([("a", HOME, "x"), ("b", AWAY, "y"), ("c", HOME, "x")], ("b", AWAY, "y"), 1, False),
+}
+
+
+@pytest.mark.parametrize(("before", "claimant", "when", "gets_it"), TAKEN_BACK.values(), ids=TAKEN_BACK)
+def test_any_leader_knows_who_may_take_the_node_back(before, claimant, when: float, gets_it: bool) -> None:
+    node, live = had(*(Machine(*one) for one in before)), Session("w1", "s")
+    live.machine = Machine.of(node.description)
+    with nullcontext() if gets_it else pytest.raises(Unavailable):
+        Clones().check(node, Machine(*claimant), claimant[1], live, False, 0, when)

@@ -4,7 +4,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from flota.rpc.errors import InvalidArgument
+from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig
 from flota.worker.standalone.subnets import PREDEFINED, choose, for_predefined
@@ -38,3 +38,14 @@ def test_chosen_subnets_avoid_the_routes_of_the_node() -> None:
     assert choose(NetworkSpec(), [], ["172.16.0.0/12", "192.168.0.0/16"])[0].subnet == "10.255.0.0/20"
     assert for_predefined(PREDEFINED, [], ["10.0.0.0/8"]) == PREDEFINED
     assert for_predefined(PREDEFINED, ["172.18.0.0/16"], ["172.17.0.5"]).subnet == "172.19.0.0/16"
+
+
+def test_they_come_from_what_the_managers_offer() -> None:
+    offered = ["10.200.255.0/24", "10.200.254.0/24", "10.200.253.0/24"]
+    moved = for_predefined(PREDEFINED, [PREDEFINED.subnet], [], offered)
+    assert (moved.subnet, moved.gateway) == ("10.200.255.0/24", "10.200.255.1")
+    assert for_predefined(moved, [moved.subnet], [], offered[::-1]) == moved
+    assert choose(NetworkSpec(), [moved.subnet], ["10.200.254.7"], offered)[0].subnet == "10.200.253.0/24"
+    with pytest.raises(ResourceExhausted, match="--subnet"):
+        choose(NetworkSpec(), offered, [], offered)
+    assert for_predefined(PREDEFINED, [], ["10.200.0.0/16"], offered) == moved, "never outside a pool that is full"

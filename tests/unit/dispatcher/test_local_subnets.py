@@ -1,0 +1,36 @@
+"""The subnets that workers are offered for networks of one node."""
+
+from ipaddress import IPv4Network
+from random import Random
+
+from flota.specs.local_subnets import Source
+from flota.specs.subnets import Pools
+from flota.v1.objects_pb2 import NodeDescription
+from tests.unit.dispatcher.swarm import Swarm
+
+
+def test_a_named_pool_gives_its_last_free_subnets() -> None:
+    random, ranges = Random(1), (IPv4Network("10.200.0.0/19"), IPv4Network("10.9.0.0/20"))
+    source = Source(Pools(ranges))
+    for _ in range(300):
+        near = (int(random.choice(ranges)[0]) + random.randrange(-4096, 12288) for _ in range(random.randrange(8)))
+        taken = [IPv4Network((one, random.randint(19, 32)), strict=False) for one in near]
+        every = [one for pool in ranges for one in pool.subnets(new_prefix=24)]
+        free = [one for one in reversed(every) if not any(map(one.overlaps, taken))]
+        assert source.clear_of(map(source.span, taken)) == free[:64]
+
+
+async def test_they_avoid_what_any_node_has(swarm: Swarm) -> None:
+    w1 = await (await swarm.node("w1")).connect()
+    w2 = await (await swarm.node("w2")).connect()
+
+    async def first_is(subnet: str) -> None:
+        await w1.until(lambda: w1.sessions[-1].local_subnets.subnets[:1] == [subnet])
+
+    await first_is("172.17.0.0/16")
+    await w2.heartbeat(NodeDescription(address_ranges=["172.17.9.0/24", "172.18.0.1"]))
+    await first_is("172.19.0.0/16")
+    await w2.heartbeat(NodeDescription(address_ranges=["172.16.0.0/12", "192.168.0.0/16"]))
+    await first_is("10.255.0.0/20")
+    await w2.heartbeat(NodeDescription(address_ranges=["172.0.0.0/8", "192.0.0.0/8", "10.0.0.0/8", "100.0.0.0/8"]))
+    await first_is("172.17.0.0/16")
