@@ -95,6 +95,11 @@ def hindrance(node: Node, release: NodeRelease | None, target: str, packages: Se
     return f"its package sources have no flota {target}".rstrip()
 
 
+def is_done(release: NodeRelease, target: str) -> bool:
+    """Whether a node runs the release, and no installation that has begun will replace it."""
+    return release.running == target and not release.unfinished and release.upgrade.state != Upgrade.STATE_INSTALLING
+
+
 def absent(node: Node) -> str:
     """Why a node is not working in the swarm; empty when it is."""
     if node.status.state != NodeState.NODE_STATE_READY:
@@ -184,7 +189,7 @@ class Plan:
         if release is None:
             return False
         upgrade = release.upgrade
-        return release.running == self.target or (
+        return is_done(release, self.target) or (
             upgrade.state == Upgrade.STATE_INSTALLING and upgrade.version == self.target
         )
 
@@ -232,4 +237,4 @@ class Plan:
             return "is installing it"
         if release.running != self.target:
             return f"its daemon still runs {release.running}"
-        return absent(node)
+        return release.unfinished or absent(node)

@@ -66,7 +66,7 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
             yield NodeRelease(error=_BY_HAND)
             return
         release = NodeRelease(running=self._running, upgrade=await asyncio.to_thread(self._newest))
-        release.architecture = await self._own_architecture()
+        release.architecture, release.unfinished = await self._own_architecture(), await self._unfinished()
         release.packages.extend(await self._packages.all())
         if request.offers:
             try:
@@ -102,8 +102,8 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
                 raise NotFound(
                     f"its package sources have no flota {version}: there is {', '.join(available) or 'none'}"
                 )
-            if kept is not None:
-                # The way back, which no repository may have.
+            if kept is not None and not await self._unfinished():
+                # The way back, which no repository may have. It is made of the installed files.
                 await self._packages.get(self._running, await self._own_architecture())
             await self._start(version, *([str(self._packages.path(kept))] if kept is not None else []))
         return Upgrade(state=Upgrade.STATE_INSTALLING, version=version)
@@ -137,6 +137,13 @@ class UpgradeServicer(upgrades_pb2_grpc.NodeUpgradesServicer):
     async def _own_architecture(self) -> str:
         self._architecture = self._architecture or (await _run("dpkg", "--print-architecture")).strip()
         return self._architecture
+
+    async def _unfinished(self) -> str:
+        """After a failure behind the unpacking the daemon runs on, until the next use of apt starts the other one."""
+        shown = await _run("dpkg-query", "--show", "--showformat=${Version} ${db:Status-Status}", "flota")
+        version, _, state = shown.partition(" ")
+        is_complete = state in ("installed", "triggers-pending", "triggers-awaited")
+        return "" if version == self._running and is_complete else f"dpkg has flota {version} {state}"
 
     async def _start(self, version: str, *file: str) -> None:
         """Have systemd run the installation, independent of this process."""

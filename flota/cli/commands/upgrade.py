@@ -96,7 +96,7 @@ async def upgrade(
 
     from flota.cli.commands.backup import save
     from flota.cli.packages import distribute, read_files
-    from flota.cli.upgrade_plan import Plan, hindrance, in_order, name_of
+    from flota.cli.upgrade_plan import Plan, hindrance, in_order, is_done, name_of
     from flota.cli.upgrade_run import RealSwarm, Stopped, carry_out
     from flota.v1.upgrades_pb2 import NodeRelease
 
@@ -111,7 +111,7 @@ async def upgrade(
     target = packages[0].version if packages else version or _offered(picture)
     nodes = in_order(picture.nodes)
     hindrances = {node.id: hindrance(node, picture.releases.get(node.id), target, packages) for node in nodes}
-    due = [node for node in nodes if not hindrances[node.id] and picture.releases[node.id].running != target]
+    due = [node for node in nodes if not hindrances[node.id] and not is_done(picture.releases[node.id], target)]
     _refuse_other_builds(picture, packages)
     if check:
         _print_check(picture, [node.id for node in due], hindrances, target, form)
@@ -165,11 +165,11 @@ def _refuse_other_builds(picture: Picture, packages: Sequence[Package]) -> None:
                 continue
             kept = next((one for one in release.packages if one.version == given.version and not one.repacked), None)
             advice = f"a new build needs a version of its own (make deb VERSION={given.version}+1)"
-            if kept is None:
+            if kept is None and not release.unfinished:
                 click.echo(
                     f"flota: warning: {name_of(node)} runs {given.version} and stays as it is: {advice}", err=True
                 )
-            elif kept.sha256 != given.sha256:
+            elif kept is not None and kept.sha256 != given.sha256:
                 raise CommandFailed(f"{name_of(node)} runs flota {given.version} already, from another file: {advice}")
 
 
@@ -184,6 +184,8 @@ def _print_check(
     for node in in_order(picture.nodes):
         release = picture.releases.get(node.id, NodeRelease())
         what = hindrances[node.id] or (f"gets {target}" if node.id in due else "nothing to do")
+        if release.unfinished:
+            what += f" ({release.unfinished})"
         if release.warning:
             what += f" (what it is offered may be old: {release.warning})"
         rows.append(

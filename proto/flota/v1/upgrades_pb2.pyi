@@ -65,6 +65,7 @@ class NodeRelease(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     PACKAGES_FIELD_NUMBER: _builtins.int
+    UNFINISHED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     running: _builtins.str
     """What its daemon was started from; empty = no package, see `error`."""
@@ -76,6 +77,8 @@ class NodeRelease(_message.Message):
     """For people: why it cannot be upgraded, or asked; empty = it can."""
     architecture: _builtins.str
     """Debian's name for it: amd64. Empty = its release keeps no packages."""
+    unfinished: _builtins.str
+    """For people: what dpkg has, if that is not the complete release that runs; empty = it is."""
     @_builtins.property
     def available(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """All that apt could install now, older ones too."""
@@ -100,10 +103,11 @@ class NodeRelease(_message.Message):
         error: _builtins.str = ...,
         architecture: _builtins.str = ...,
         packages: _abc.Iterable[Global___Package] | None = ...,
+        unfinished: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["upgrade", b"upgrade"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "available", b"available", "error", b"error", "node_id", b"node_id", "offered", b"offered", "packages", b"packages", "running", b"running", "upgrade", b"upgrade", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "available", b"available", "error", b"error", "node_id", b"node_id", "offered", b"offered", "packages", b"packages", "running", b"running", "unfinished", b"unfinished", "upgrade", b"upgrade", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -318,6 +318,8 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         # By node id, and how each got its last one.
         self.kept: dict[str, list[Package]] = {}
         self.transfers: list[str] = []
+        # By node id: more of its release, until its next order.
+        self.leftovers: dict[str, dict[str, Any]] = {}
 
     async def PutPackage(self, request_iterator: Any, context: Any) -> Package:
         first, *_ = [part async for part in request_iterator]
@@ -349,6 +351,7 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
                     available=available,
                     architecture=self.architectures.get(node.description.hostname, "amd64"),
                     packages=self.kept.get(node.id),
+                    **self.leftovers.get(node.id, {}),
                 )
 
     async def BeginUpgrade(self, request: Any, context: Any) -> Upgrade:
@@ -358,6 +361,7 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         node = self._cluster.store.nodes.get(request.node_id)
         assert node is not None
         self.running[node.description.hostname] = request.version
+        self.leftovers.pop(node.id, None)
         return Upgrade(state=Upgrade.STATE_INSTALLING, version=request.version)
 
 

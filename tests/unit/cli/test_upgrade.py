@@ -8,7 +8,7 @@ import pytest
 from flota.cli import upgrade_plan, upgrade_run
 from flota.cli.commands import upgrade
 from flota.rpc.errors import FailedPrecondition
-from flota.v1.upgrades_pb2 import Package
+from flota.v1.upgrades_pb2 import Package, Upgrade
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 from tests.unit.debs import deb
@@ -113,6 +113,19 @@ def test_the_way_back_from_a_kept_package_needs_no_repository(swarm: Daemon, flo
     said = flota("upgrade", "--to", "2.0").err
     assert "flota upgrade --to 2.0\n" in said
     assert "--allow-downgrades /var/lib/flota/upgrade/packages/flota_1.0_amd64.deb\n" in said
+
+
+@pytest.mark.parametrize(
+    "leftover",
+    [
+        {"unfinished": "dpkg has flota 2.0 half-configured"},
+        {"upgrade": Upgrade(state=Upgrade.STATE_INSTALLING, version="2.0")},
+    ],
+)
+def test_a_node_is_not_back_while_apt_has_another_release(swarm: Daemon, flota: Flota, leftover: dict) -> None:
+    swarm.upgrades.leftovers[swarm.cluster.own_id] = leftover
+    assert "m1: gets 1.0" in flota("upgrade", "--to", "1.0").lines
+    assert flota("upgrade", "--to", "1.0").lines == ["All 1 nodes run flota 1.0."]
 
 
 def test_nodes_that_cannot_take_the_file_are_named(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ case "$1" in
   madison) printf ' flota | 2.0 | file:/repository stable/main amd64 Packages\\n flota | 1.0 | file:/x stable\\n' ;;
 esac""",
     "dpkg": "echo amd64",
-    "dpkg-query": "printf 1.0",
+    "dpkg-query": 'case "$2" in *Status*) printf "${dpkg:-1.0 installed}" ;; *) printf 1.0 ;; esac',
     "systemd-run": """
 while case "$1" in --*) ;; *) false ;; esac; do shift; done
 exec setsid --fork "$@" >/dev/null 2>&1 """,
@@ -169,6 +169,20 @@ async def test_a_kept_package_is_handed_out_and_installed_without_a_source(here:
         await put(one, here / "file")
     assert (await goes_on(here, one, "")).state == Upgrade.STATE_INSTALLED
     assert (here / "installed").read_text().endswith(f" {here}/upgrade/packages/flota_5.0_amd64.deb\n")
+
+
+async def test_a_package_replaces_an_installation_that_failed_halfway(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = servicer(here)
+    assert not (await asked(one)).unfinished
+    for state in ("1.0 unpacked", "2.0 installed", "2.0 half-configured"):
+        monkeypatch.setenv("dpkg", state)
+        assert (await asked(one)).unfinished == f"dpkg has flota {state}"
+    # The running release's package cannot be made any longer.
+    await put(one, deb(here / "file", "3.0"))
+    await one.BeginUpgrade(BeginUpgradeRequest(version="3.0"), None)
+    assert (await goes_on(here, one, "")).state == Upgrade.STATE_INSTALLED
 
 
 async def test_a_package_that_is_not_as_announced_is_not_kept(here: Path) -> None:
