@@ -157,6 +157,12 @@ def expected(tasks: Iterable[Task], own: Task) -> set[str]:
     }
 
 
+def in_service(tasks: Iterable[Task], nodes: Iterable[Node]) -> list[Task]:
+    """Without the tasks of nodes that are down: they count as running until they are replaced, but get no traffic."""
+    down = {node.id for node in nodes if node.status.state == NodeState.NODE_STATE_DOWN}
+    return [task for task in tasks if task.node_id not in down]
+
+
 def names_right(reports: Iterable[NetworkReport], tasks: Iterable[Task], names: Names) -> Iterator[Finding]:
     """Whether DNS gives tasks the right addresses for their own service, on every node."""
     known = {task.id: task for task in tasks}

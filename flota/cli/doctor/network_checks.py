@@ -109,7 +109,7 @@ async def _check_all(session: Session) -> tuple[list[Finding], bool]:
     ranges = {report.node_id: report.address_ranges for report in looked}
     for node in nodes:
         node.description.address_ranges.extend(ranges.get(node.id, ()))
-    told_names = list(network.names_right(looked, tasks, names))
+    told_names = list(network.names_right(looked, network.in_service(tasks, nodes), names))
     encrypts = any(is_encrypted(one.spec) for one in networks.networks)
     found = [
         *subnets.subnets(cluster, networks.networks, nodes, tasks),

@@ -120,6 +120,16 @@ def test_names_are_held_against_the_cluster() -> None:
     assert list(network.names_right([gone], tasks, NAMES)) == []
 
 
+def test_a_name_rightly_leaves_out_the_tasks_of_a_node_that_is_down() -> None:
+    own, lost = a_task("own", "10.0.1.2"), a_task("lost", "10.0.1.3")
+    lost.node_id = "c"
+    down = Node(id="c", status={"state": NodeState.NODE_STATE_DOWN})
+    report = NetworkReport(node_id="b", names=[CheckedName(task_id="own", addresses=["10.0.1.2", "fd00::12"])])
+    for nodes, verdict in (([down], "ok"), ([], "failure")):
+        [found] = network.names_right([report], network.in_service([own, lost], nodes), NAMES)
+        assert found.verdict == verdict
+
+
 def test_nodes_that_did_not_look_are_named() -> None:
     nodes = [Node(id=id) for id in ("a", "b", "c")]
     nodes[2].status.state = NodeState.NODE_STATE_DOWN
