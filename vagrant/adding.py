@@ -125,4 +125,6 @@ def vagrant(typed: Typing, machines: Machines) -> None:
     line = f"/vagrant/swarm.sh /tmp/key {with_user(first, key, 'vagrant')} {with_user(worker, key, 'vagrant')}"
     typed.say("\n# The script of the Vagrantfile, with a package and then with another.")
     expect(typed(first, f"{line} {this_file}"), "w1 is a worker, and Ready")
-    expect(typed(first, f"{line} {next_file}"), f"All 2 nodes run flota {NEXT}")
+    typed.say("\n# The worker is made again meanwhile.")
+    typed(worker, "flota swarm leave && apt-get purge -qy flota >/dev/null")
+    expect(typed(first, f"{line} {next_file}"), "joining", f"All 2 nodes run flota {NEXT}")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # swarm.sh KEY "MANAGER…" "WORKER…" [DEB]: run as root on the first manager, makes the machines (USER@HOST) a swarm that
-# runs these sources, or the package DEB. Run it again at any time: it upgrades, and adds what is missing.
+# runs these sources, or the package DEB. Run it again at any time: it adds what is missing, and upgrades.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 read -ra managers <<<"$2"
@@ -18,15 +18,14 @@ Host $(printf '%s\n' "${managers[@]}" "${workers[@]}" | sed 's/.*@//' | xargs)
   StrictHostKeyChecking accept-new
 CONFIG
 
-if [ -e /var/lib/flota/node.json ]; then
-  flota upgrade --package "$deb"
-else
-  # For the command itself.
-  "$here/provision.sh" --deb "$deb"
-fi
+was_node=$([ ! -e /var/lib/flota/node.json ] || echo yes)
+# For the command itself.
+[ -n "$was_node" ] || "$here/provision.sh" --deb "$deb"
 flota node add --init "${managers[0]}"
 [ ${#managers[@]} = 1 ] || flota node add --manager "${managers[@]:1}"
 [ ${#workers[@]} = 0 ] || flota node add "${workers[@]}"
 # This machine is a manager: its commands need no SSH.
 flota context use default >/dev/null
+# Last: it fails while a node is down, as that of a machine that was made again is until the machine has joined.
+[ -z "$was_node" ] || flota upgrade --package "$deb"
 flota node ls
