@@ -14,7 +14,9 @@ import grpc.aio
 from flota.base.package_files import CHUNK_SIZE, BadPackage, describe
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.upgrade_plan import in_order, is_manager, name_of
-from flota.client.session import Session, failure_of
+from flota.client.errors import ClientError
+from flota.client.reconnect import until_answered
+from flota.client.session import Session
 from flota.v1.objects_pb2 import Node
 from flota.v1.upgrades_pb2 import (
     CheckReleasesRequest,
@@ -62,18 +64,19 @@ async def distribute(
     """Have each node keep the file of its architecture. It leaves this computer once. Raises CommandFailed."""
     slots = asyncio.Semaphore(_MAX_COPIES)
 
+    async def transfer(node: Node, file: PackageFile, source_id: str) -> Package:
+        if not source_id:
+            return await session.upgrades.PutPackage(_parts(node.id, file), timeout=_TRANSFER_TIMEOUT)
+        request = CopyPackageRequest(
+            node_id=node.id, source_id=source_id, version=file.package.version, sha256=file.package.sha256
+        )
+        return await session.upgrades.CopyPackage(request, timeout=_TRANSFER_TIMEOUT)
+
     async def send(node: Node, file: PackageFile, source_id: str) -> None:
         try:
             async with slots:
-                if source_id:
-                    request = CopyPackageRequest(
-                        node_id=node.id, source_id=source_id, version=file.package.version, sha256=file.package.sha256
-                    )
-                    kept = await session.upgrades.CopyPackage(request, timeout=_TRANSFER_TIMEOUT)
-                else:
-                    kept = await session.upgrades.PutPackage(_parts(node.id, file), timeout=_TRANSFER_TIMEOUT)
-        except grpc.aio.AioRpcError as error:
-            why = failure_of(error, session.host)
+                kept = await until_answered(session, lambda: transfer(node, file, source_id))
+        except ClientError as why:
             raise CommandFailed(f"{name_of(node)} did not get the package, no node was upgraded: {why}") from None
         if kept != file.package:
             raise CommandFailed(f"{name_of(node)} got another package than {file.path}; no node was upgraded")

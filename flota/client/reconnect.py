@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
+
+from flota.client.errors import Unavailable
 
 if TYPE_CHECKING:
     from flota.client.session import Session
 
+T = TypeVar("T")
 # Without a leader a stream breaks; another manager takes over well within this time.
 RECONNECT_SECONDS = 30.0
 _RETRY_SECONDS = 0.2
@@ -43,4 +46,20 @@ async def until_true(session: Session, read: Callable[[Callable[[], None]], Awai
         if heard:
             # Not from its last message: a stream may be quiet for hours.
             lost_at, heard = loop.time(), False
+        await asyncio.sleep(_RETRY_SECONDS)
+
+
+async def until_answered(session: Session, ask: Callable[[], Awaitable[T]]) -> T:
+    """The same for calls that may be repeated, in the middle of a long command. Raises ClientError."""
+    loop = asyncio.get_running_loop()
+    lost_at = None
+    while True:
+        try:
+            with session.typed_errors():
+                return await ask()
+        except Unavailable:
+            lost_at = loop.time() if lost_at is None else lost_at
+            if loop.time() >= lost_at + RECONNECT_SECONDS:
+                raise
+            session.doubt_manager()
         await asyncio.sleep(_RETRY_SECONDS)

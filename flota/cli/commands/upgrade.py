@@ -104,6 +104,11 @@ async def upgrade(
         raise BadFlag("--format is for --check only")
     if files and version:
         raise BadFlag("--package and --to exclude each other")
+    if session.remote and not check:
+        raise CommandFailed(
+            "an upgrade begins with a backup, which has the root key and is not for users with a certificate: run it "
+            "on a manager, or over SSH (flota -H ssh://MANAGER upgrade)"
+        )
     given = read_files(files)
     packages = [file.package for file in given.values()]
     swarm = RealSwarm(session)

@@ -23,16 +23,18 @@ from flota.cli.failures import CommandFailed, fail_with
 from flota.cli.packages import PackageFile, swarm_package
 from flota.cli.provisioning import checks, remembering
 from flota.cli.provisioning.facts import Facts, gather_facts
+from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.nodes import change
+from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect, failure_of
 from flota.specs.subnets import warnings_for_node
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, ListNetworksRequest, ListNodesRequest
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.specs_pb2 import NodeSpec
-from flota.v1.types_pb2 import NodeRole, NodeState
+from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
 
 # Where a worker looks for packages (worker/kept_packages.py).
 _KEPT = "/var/lib/flota/upgrade/packages"
@@ -70,6 +72,8 @@ class _Candidate:
 async def add(session: Session | None, wanted: Wanted) -> None:
     """Add the machines to the session's swarm; without one, the first begins a swarm. Raises ClientError."""
     async with AsyncExitStack() as stack:
+        if session is not None:
+            await require_admin(session, "node add")
         nodes = await _nodes(session) if session is not None else []
         machines, unreachable = await stack.enter_async_context(connected(wanted.destinations))
         _refuse(unreachable)
@@ -139,8 +143,7 @@ async def _each(candidates: Sequence[_Candidate], step: Callable[[_Candidate], A
 
 
 async def _nodes(session: Session) -> list[Node]:
-    with session.typed_errors():
-        return list((await session.control.ListNodes(ListNodesRequest())).nodes)
+    return list((await until_answered(session, lambda: session.control.ListNodes(ListNodesRequest()))).nodes)
 
 
 def _managers(nodes: Sequence[Node]) -> list[str]:
@@ -296,17 +299,20 @@ class _Joining:
 
         async with self._manager_turn if candidate.is_manager else asyncio.Lock():
             node_id = candidate.facts.node_id or await self._enter(candidate)
-            await change(self._session, node_id, describe_node)
+            await until_answered(self._session, lambda: change(self._session, node_id, describe_node))
             node = await self._until_ready(node_id, candidate.is_manager)
         if node.role == NodeRole.NODE_ROLE_MANAGER and not candidate.machine.needs_password:
             remembering.add_manager(self._context, destination)
         role = "manager" if node.role == NodeRole.NODE_ROLE_MANAGER else "worker"
         candidate.say(f"{node.description.hostname} is a {role}, and Ready")
+        if node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+            name = node.description.hostname
+            candidate.machine.warn(f"it gets no new tasks until: flota node update --availability active {name}")
 
     async def _enter(self, candidate: _Candidate) -> str:
-        with self._session.typed_errors():
-            tokens = (await self._session.control.GetJoinTokens(GetJoinTokensRequest())).tokens
-        managers = _managers(await _nodes(self._session))
+        session = self._session
+        tokens = (await until_answered(session, lambda: session.control.GetJoinTokens(GetJoinTokensRequest()))).tokens
+        managers = _managers(await _nodes(session))
         candidate.say("joining")
         printed = await candidate.machine.run(
             "flota", "swarm", "join", "--format=json", "--token-file=-", *_advertising(self._wanted.advertise_address),

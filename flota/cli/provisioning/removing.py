@@ -6,7 +6,7 @@ The node is removed last, so the command can be run again after any failure. Vol
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import click
 
@@ -14,26 +14,29 @@ from flota.cli.draining import wait_until_empty
 from flota.cli.failures import CommandFailed
 from flota.cli.provisioning import losses, remembering
 from flota.cli.provisioning.facts import Facts, gather_facts
+from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import MachineFailed, connected, destination_of
 from flota.cli.upgrade_plan import absent, is_manager, name_of
 from flota.client import lookup
 from flota.client.addresses import SSH, machines_of
-from flota.client.errors import Unavailable
+from flota.client.errors import Missing
 from flota.client.nodes import change
+from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect
 from flota.v1.control_pb2 import ListNodesRequest, RemoveNodeRequest
 from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
-from flota.v1.types_pb2 import NodeAvailability
+from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-# Seconds: for tasks to stop, for apt, and for an election after a leader has left.
-_LEAVE_TIMEOUT, _PURGE_TIMEOUT, _ELECTION_TIMEOUT, _RETRY_PAUSE = 3600.0, 900.0, 30.0, 0.5
+# Seconds: for tasks to stop, for apt, and for a new leader to hear of a node.
+_LEAVE_TIMEOUT, _PURGE_TIMEOUT, _UNKNOWN_TIMEOUT, _POLL = 3600.0, 900.0, 15.0, 0.5
 _UNCHANGED = "nothing was changed"
 
 
 async def uninstall(host: Session, wanted: str, destination: str, force: bool) -> None:
     """`destination`: empty for the one that the node was added with. Raises ClientError, AioRpcError."""
-    node = await lookup.node(host, wanted)
+    await require_admin(host, "node rm")
+    node = await _known_node(host, wanted)
     name, address = name_of(node), node.status.address
     default = node.spec.annotations.labels.get(remembering.DESTINATION_LABEL)
     destination = destination_of(destination or default or f"root@{f'[{address}]' if ':' in address else address}")
@@ -47,12 +50,13 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
             facts = await gather_facts(machines[0])
             _check_identity(node, facts)
             if not force:
-                await _check_losses(session, node, facts)
+                await until_answered(session, lambda: _check_losses(session, node, facts))
             if facts.node_id:
                 await _drain(session, node)
             if not force:
                 undo = f"it is drained (undo: flota node update --availability active {name})"
-                _refuse(name, await losses.after_drain(session, node), undo if facts.node_id else _UNCHANGED)
+                homes = await until_answered(session, lambda: losses.after_drain(session, node))
+                _refuse(name, homes, undo if facts.node_id else _UNCHANGED)
             if facts.node_id:
                 click.echo(f"{name}: leaving the swarm")
                 # A manager must be demoted in any case, or it would count for the quorum.
@@ -67,6 +71,16 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
         remembering.remove_manager(remembering.name_in_use(host), machine)
     if volumes:
         host.warn(f"{name} keeps the data of volume {', '.join(volumes)} in /var/lib/flota/volumes")
+
+
+async def _known_node(session: Session, wanted: str) -> Node:
+    """After an election a healthy node is Unknown for a moment, which is no reason for --force."""
+    deadline = asyncio.get_running_loop().time() + _UNKNOWN_TIMEOUT
+    while True:
+        node = await lookup.node(session, wanted)
+        if node.status.state != NodeState.NODE_STATE_UNKNOWN or asyncio.get_running_loop().time() > deadline:
+            return node
+        await asyncio.sleep(_POLL)
 
 
 async def _check_managers(session: Session, node: Node) -> None:
@@ -120,20 +134,14 @@ async def _drain(session: Session, node: Node) -> None:
         spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
 
     click.echo(f"{name_of(node)}: draining")
-    await change(session, node.id, drain)
+    await until_answered(session, lambda: change(session, node.id, drain))
     if not absent(node):
         await wait_until_empty(session, node, None)
 
 
 async def _remove(session: Session, node: Node) -> None:
-    deadline = asyncio.get_running_loop().time() + _ELECTION_TIMEOUT
-    while True:
-        try:
-            with session.typed_errors():
-                # It has left; the managers may not have missed it yet.
-                await session.control.RemoveNode(RemoveNodeRequest(node_id=node.id, force=True))
-            return
-        except Unavailable:
-            if asyncio.get_running_loop().time() > deadline:
-                raise
-            await asyncio.sleep(_RETRY_PAUSE)
+    # It has left; the managers may not have missed it yet.
+    request = RemoveNodeRequest(node_id=node.id, force=True)
+    # The answer to an earlier attempt may have been lost.
+    with suppress(Missing):
+        await until_answered(session, lambda: session.control.RemoveNode(request))

@@ -311,6 +311,8 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
         self.running: dict[str, str] = {}
         self.offered = "2.0"
         self.refusal: FlotaError | None = None
+        # For the next copies, one each.
+        self.mishaps: list[FlotaError] = []
         # Called with each order.
         self.told: Callable[[], None] = lambda: None
         # By hostname; empty for a release that keeps no packages.
@@ -330,6 +332,8 @@ class Upgrades(upgrades_pb2_grpc.NodeUpgradesServicer):
     async def CopyPackage(self, request: Any, context: Any) -> Package:
         if self.refusal is not None:
             raise self.refusal
+        if self.mishaps:
+            raise self.mishaps.pop()
         assert request.sha256 == self.kept[request.source_id][-1].sha256
         self.kept.setdefault(request.node_id, []).append(self.kept[request.source_id][-1])
         self.transfers.append("copy")

@@ -237,6 +237,20 @@ def test_a_failed_renewal_is_a_warning(flota: Flota, port: Port, monkeypatch) ->
     assert (done.status, "due for renewal, which failed: [Errno 28] No space" in done.err) == (0, True)
 
 
+def test_commands_for_machines_check_the_role_before_any_ssh(flota: Flota, port: Port, monkeypatch) -> None:
+    joined(flota, port)
+    monkeypatch.setenv("PATH", "")
+    for *words, why in (
+        ("node", "add", "root@w1.invalid", "user ann is operator: node add needs the role admin"),
+        ("node", "rm", "--uninstall", "--force", "m1", "user ann is operator: node rm needs the role admin"),
+        ("upgrade", "run it on a manager, or over SSH"),
+    ):
+        done = flota("-c", "ann", *words)
+        assert (done.status, why in done.err) == (1, True), done.err
+    flota("user", "update", "ann", "--role", "admin")
+    assert "cannot run ssh" in flota("-c", "ann", "node", "add", "root@w1.invalid").err
+
+
 def test_a_chosen_end_is_not_renewed_away(flota: Flota, port: Port, tmp_path: Path) -> None:
     flota("user", "create", "guest", str(tmp_path / "guest"), "--role", "viewer", "--expires", "3h")
     flota("context", "add", "guest", "--cert-path", str(tmp_path / "guest"), f"tcp://{port.address}")

@@ -7,7 +7,7 @@ import pytest
 
 from flota.cli import upgrade_plan, upgrade_run
 from flota.cli.commands import upgrade
-from flota.rpc.errors import FailedPrecondition
+from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.upgrades_pb2 import Package, Upgrade
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
@@ -105,6 +105,13 @@ def test_a_file_is_uploaded_once_and_is_on_all_nodes_before_the_first_installs(
     done = flota("upgrade", "--package", str(deb(tmp_path / "rebuilt.deb", "3.0", data=b"other")))
     assert (done.status, done.out) == (1, "")
     assert "runs flota 3.0 already, from another file" in done.err
+
+
+def test_the_copies_outlast_an_election(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+    swarm.run(swarm.cluster.add_node("w1"))
+    swarm.upgrades.mishaps = [Unavailable("the swarm has no leader")]
+    done = flota("upgrade", "--package", str(deb(tmp_path / "new.deb", "3.0")))
+    assert (done.status, swarm.upgrades.mishaps) == (0, []), done.err
 
 
 def test_the_way_back_from_a_kept_package_needs_no_repository(swarm: Daemon, flota: Flota) -> None:
