@@ -14,7 +14,6 @@ import statistics
 import subprocess
 import sys
 import time
-from contextlib import ExitStack
 from functools import partial
 from itertools import permutations
 
@@ -42,25 +41,23 @@ c.shutdown(1); c.recv(1); print(sent * 8 / (time.perf_counter() - begin) / 1e6)
 """
 
 
-def plain_wireguard(lab: Lab, stack: ExitStack) -> Way:
+def plain_wireguard(lab: Lab) -> Way:
     """Without flota. The processes end with the lab."""
     home, public = lab.nodes["w2"], lab.nodes["m1"]
     private = [run("wg", "genkey").strip() for _ in range(2)]
     keys = [home.exec(["wg", "pubkey"], input=key).stdout.strip() for key in private]
     for number, node in enumerate((home, public)):
-        command = machine.entering(node.pid, ["wireguard-go", "--foreground", "wg0"])
+        command = machine.entering(node.pid, ["wireguard-go", "wg0"])
         # Like flota's: on a busy machine, processes outside the lab get another share of the processors.
         cgroups.make(group := f"{layout.cgroup(lab.name, node.name)}/plain")
-        daemon = subprocess.Popen(
+        # It goes into the background once its socket listens.
+        subprocess.run(
             command,
+            check=True,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             preexec_fn=partial(cgroups.enter, group),
         )
-        stack.callback(daemon.wait)
-        while not (node.run_directory / "wireguard/wg0.sock").exists():
-            assert daemon.poll() is None
-            time.sleep(0.01)
         (node.run_directory / "wg0.key").write_text(private[number])
         endpoint = f"endpoint {public.address}:{PLAIN_PORT}" if node is home else ""
         script = (
@@ -124,12 +121,12 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
     sites = ["nat=w1", "home=w2", "home=w3"]
-    with ExitStack() as stack, Lab.up(f"b{os.getpid()}", 1, 3, sites=sites, heartbeat=5, forked=True) as lab:
+    with Lab.up(f"b{os.getpid()}", 1, 3, sites=sites, heartbeat=5, forked=True) as lab:
         measured, all_ways = overlay_ways(lab)
         until_all_answer(all_ways)
         lab.renumber("w2")
         rows = {"paths": len(all_ways), "new_router_address_s": until_all_answer(all_ways)}
-        rows |= measure([plain_wireguard(lab, stack), *measured])
+        rows |= measure([plain_wireguard(lab), *measured])
     if arguments.json:
         print(json.dumps(rows))
         return

@@ -4,8 +4,8 @@ import logging
 import os
 import socket
 import subprocess
-import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from flota.overlay.errors import KernelRefused
@@ -29,18 +29,18 @@ class Programs:
 
     def start(self, name: str) -> None:
         """Run one, which outlives the worker. Raises KernelRefused."""
-        with open(self._directory / f"{name}.log", "wb") as said:
-            process = subprocess.Popen(
+        file, log_file = _SOCKETS / f"{name}.sock", self._directory / f"{name}.log"
+        # It is given its socket, as when it puts itself into the background: a request can wait there for it.
+        with _listening(file) as listener, open(log_file, "wb") as said:
+            self._processes[name] = subprocess.Popen(
                 [PROGRAM, "--foreground", name], stdin=subprocess.DEVNULL, stdout=said, stderr=said,
-                start_new_session=True, env={**os.environ, "LOG_LEVEL": "error"},
+                start_new_session=True, pass_fds=[listener.fileno()],
+                env={**os.environ, "LOG_LEVEL": "error", "WG_UAPI_FD": str(listener.fileno())},
             )  # fmt: skip
-        self._processes[name] = process
-        end = time.monotonic() + _LIMIT
-        while not _listens(_SOCKETS / f"{name}.sock"):
-            if process.poll() is not None or time.monotonic() > end:
-                words = (self._directory / f"{name}.log").read_text(errors="replace").strip().splitlines()
-                raise KernelRefused(f"{PROGRAM} {name}", 0, words[-1] if words else "it does not answer")
-            time.sleep(0.005)
+        if not _answers(file):
+            self.end(name)
+            words = log_file.read_text(errors="replace").strip().splitlines()
+            raise KernelRefused(f"{PROGRAM} {name}", 0, words[-1] if words else "it does not answer")
 
     def end(self, name: str) -> None:
         """End one, also that of an earlier worker: the end of its socket is the end of wireguard-go."""
@@ -82,13 +82,28 @@ def run(command: list[str]) -> str:
     return done.stdout
 
 
-def _listens(file: Path) -> bool:
+@contextmanager
+def _listening(file: Path) -> Iterator[socket.socket]:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+        listener.bind(os.fspath(file))
+        # Whoever connects can read the private key.
+        file.chmod(0o600)
+        listener.listen()
+        yield listener
+
+
+def _answers(file: Path) -> bool:
+    """Waits for the first answer, or for the program's end."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as trial:
+        trial.settimeout(_LIMIT)
         try:
             trial.connect(os.fspath(file))
+            trial.sendall(b"get=1\n\n")
+            return bool(trial.recv(4096))
         except OSError:
             return False
-    return True
 
 
 def write_secret(file: Path, text: str) -> None:
