@@ -20,6 +20,8 @@ PROBE_EVERY, SILENCE = 2.0, 16.0
 # Seconds for a new peer to answer at its private address; later for each of its addresses: two handshakes.
 _FIRST_TRY, _TRY = 1.0, 11.0
 _INTERNET_MTU = 1500
+# Bytes of one to three initiations of a handshake (section 5.4.2); those of short data messages are multiples of 16.
+_ONLY_ATTEMPTS = (148, 296, 444)
 
 
 @dataclass(frozen=True)
@@ -54,6 +56,9 @@ class _Link:
     # Where it was heard last, and whether it was heard at its private address before.
     heard_at: str = ""
     was_near: bool = False
+
+    def is_silent(self, now: float) -> bool:
+        return now - max(self.began, self.heard) > SILENCE
 
 
 def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
@@ -108,8 +113,9 @@ class Links:
         self._links = {key: link for key, link in self._links.items() if key in seen}
         for key, one in seen.items():
             link = self._links.setdefault(key, _Link(now))
-            # Attempts at a handshake count as received, too.
-            if one.received > link.received and one.handshake_age < SESSION_LIFE:
+            # Attempts at a handshake count as received, too: a peer that sends nothing else does not hear this node.
+            grown = one.received - link.received
+            if grown > 0 and grown not in _ONLY_ATTEMPTS and one.handshake_age < SESSION_LIFE:
                 link.heard, link.heard_at = now, one.endpoint
             link.received = one.received
 
@@ -122,7 +128,11 @@ class Links:
             link = self._links.setdefault(key, _Link(now))
             endpoint = self._next_endpoint(peer, link, now)
             allowed = self._allowed(peer, now)
-            if there is None or endpoint or there.allowed != allowed:
+            if there is not None and there.handshake_age < SESSION_LIFE and link.is_silent(now):
+                # With its session the peer could go on hearing this node, and keep to a tunnel that works one way.
+                changes.append(Setting(key, allowed, endpoint or link.heard_at, anew=True))
+                link.received = 0
+            elif there is None or endpoint or there.allowed != allowed:
                 is_second = bool(endpoint) and link.tries == 2 and there is not None and there.handshake_age == math.inf
                 changes.append(Setting(key, allowed, endpoint, anew=is_second))
         return changes, sorted(seen.keys() - {peer.key.public_key for peer in self.peers.values()})
@@ -139,9 +149,7 @@ class Links:
         silent = (
             peer.id
             for peer in self.peers.values()
-            if peer.open_address
-            and (link := self._links.get(peer.key.public_key)) is not None
-            and now - max(link.began, link.heard) > SILENCE
+            if peer.open_address and (link := self._links.get(peer.key.public_key)) is not None and link.is_silent(now)
         )
         # The relay first: managers have to hear of that one.
         return sorted(silent, key=lambda one: (not self.peers[one].relay, one))[:MOST_UNREACHED]
