@@ -108,7 +108,7 @@ async def join(node: Node, request: JoinRequest) -> JoinResponse:
         node_id=issued.node_id,
         role=issued.role,
         replaced_node_id=session.node.replaced_node_id,
-        warnings=[*issued.warnings, *(_of_namesake(session, other) for other in session.namesakes)],
+        warnings=[*issued.warnings, *session.warnings, *(_of_namesake(session, other) for other in session.namesakes)],
     )
 
 

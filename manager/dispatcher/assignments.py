@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from flota.manager.dispatcher.front_doors import FrontDoors
 from flota.manager.dispatcher.front_doors import Key as Key
+from flota.manager.dispatcher.nodes_apart import NodesApart
 from flota.manager.dispatcher.peers import (
     Endpoint,
     as_sent,
@@ -35,6 +36,7 @@ from flota.manager.dispatcher.peers import (
 from flota.manager.dispatcher.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
+from flota.specs.required_tunnels import standing_of
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
@@ -97,6 +99,7 @@ class Assignments:
         self._able: set[str] = set()
         self._doors = FrontDoors(self._hold, self._release)
         self._wan = WanNodes(lambda nodes, keys: touch(nodes, keys, Urgency.SPREAD))
+        self._apart = NodesApart()
         self._dashboard = as_service(None)
 
     def begin(self) -> Iterator[None]:
@@ -137,13 +140,15 @@ class Assignments:
             needs.setdefault(("network", self._ingress))
         needs |= dict.fromkeys(self._doors.needs(node_id))
         networks = [key for key in needs if key[0] == "network"]
+        is_apart = self._apart.concerns(node_id)
         yield from self._wan.complete(node_id)
         for key in needs:
             yield from self._update(node_id, key)
         for _, network_id in networks:
             for change in self._services.get(network_id, {}).values():
                 yield self._doors.visible_to(node_id, change)
-            yield from self._peers.get(network_id, {}).values()
+            peers = self._peers.get(network_id, {}).values()
+            yield from (self._apart.visible_to(node_id, one) for one in peers) if is_apart else peers
         for task in tasks:
             yield AssignmentChange(action=_UPDATE, task=as_sent(task))
 
@@ -175,7 +180,7 @@ class Assignments:
             known = self._peers if kind == "peer" else self._services
             found = known.get(id, {}).get(key[2])
             if found is not None:
-                yield self._doors.visible_to(node_id, found)
+                yield (self._apart if kind == "peer" else self._doors).visible_to(node_id, found)
         elif kind == "network" and (network := self._tables.networks.get(id)) is not None:
             yield AssignmentChange(action=_UPDATE, network=network)
         elif kind == "secret" and (secret := self._tables.secrets.get(id)) is not None:
@@ -325,6 +330,8 @@ class Assignments:
     def _set_node(self, node: Node, removed: bool) -> None:
         """Other nodes are told only if its address changed, and when it falls silent or returns."""
         self._wan.set_node(node, removed)
+        if self._apart.set_node(node.id, None if removed else standing_of(node, self._wan.policy)):
+            self._tell_again(node.id)
         endpoint = None if removed else endpoint_of(node, self._wan.vtep_of(node))
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
@@ -349,6 +356,14 @@ class Assignments:
         elif able and moved and self._publishing:
             self._set_node_peer(node.id)
         self._set_door(node)
+
+    def _tell_again(self, node_id: str) -> None:
+        """The node hears of all its peers again, and others of its tasks."""
+        for network_id, peers in self._peers.items():
+            if node_id in self._holders.get(("network", network_id), ()):
+                self._touch((node_id,), self._with_contents(("network", network_id)), Urgency.OWN)
+                for task_id in (task_id for task_id, one in peers.items() if one.peer.node_id == node_id):
+                    self._touch_peer(network_id, task_id, Urgency.WITHDRAWN)
 
     # The mesh: nodes that answer published ports.
 

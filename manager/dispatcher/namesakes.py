@@ -28,6 +28,11 @@ _NEW = 600.0
 _MOST_TOLD = 5
 
 
+def is_new(node: Node, now: float) -> bool:
+    """Whether it has just joined."""
+    return now < seconds(node.meta.created_at) + _NEW
+
+
 def namesakes(node: Node, tables: ReadTables) -> list[Node]:
     """The other nodes with its hostname."""
     return [other for other in tables.nodes.by("hostname", node.description.hostname) if other.id != node.id]
@@ -91,7 +96,7 @@ class Namesakes:
     async def welcome(self, node_id: str) -> list[Peer]:
         """Give a new node its former place, if it has one; returns the namesakes that remain."""
         node = self._store.nodes.get(node_id)
-        if node is None or self._now() >= seconds(node.meta.created_at) + _NEW:
+        if node is None or not is_new(node, self._now()):
             return []
         await self._settle(node.description.hostname)
         others = namesakes(node, self._store)[:_MOST_TOLD]

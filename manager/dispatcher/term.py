@@ -24,7 +24,7 @@ from flota.manager.dispatcher.image_rights import needed_by
 from flota.manager.dispatcher.local_subnets import OfferedSubnets
 from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
-from flota.manager.dispatcher.namesakes import Namesakes
+from flota.manager.dispatcher.namesakes import Namesakes, is_new
 from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
 from flota.manager.dispatcher.outbox import Outbox, gap
 from flota.manager.dispatcher.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
@@ -35,6 +35,7 @@ from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
+from flota.specs.required_tunnels import cuts_at
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImages
@@ -190,6 +191,7 @@ class Term:
         """The session's stream. Raises what the session is ended with."""
         await self._nodes.written(session.node_id)
         namesakes = await self._namesakes.welcome(session.node_id)
+        warnings = self._warnings_at_join(session.node_id)
         sent: SessionMessage | None = None
         while session.is_open():
             node = self._store.nodes.get(session.node_id)
@@ -201,6 +203,7 @@ class Term:
                     root_ca=self._root_ca,
                     takes_reports=True,
                     namesakes=namesakes,
+                    warnings=warnings,
                     floating_addresses=self._floating_addresses(node.id),
                     succeeds_to_floating_addresses=self._succeeds(node.id),
                     registry_mirrors=self._spec().registry_mirrors,
@@ -210,6 +213,12 @@ class Term:
                 yield sent
                 session.managers = list(sent.managers)
             await session.notified()
+
+    def _warnings_at_join(self, node_id: str) -> list[str]:
+        node = self._store.nodes.get(node_id)
+        if node is None or not is_new(node, self._clock.now()):
+            return []
+        return [f"{cut.cause}; {cut.remedy}" for cut in cuts_at(node_id, self._store.nodes, self._spec().node_tunnels)]
 
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker was told of the managers there are now; False without a session."""

@@ -31,7 +31,7 @@ class WanNodes:
 
     def __init__(self, touch: Callable[[Collection[str], Iterable[Key]], None]) -> None:
         self._touch = touch
-        self._policy = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
+        self.policy = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
         self._nodes: dict[str, WanNode] = {}
         self._outside: set[str] = set()
         self._relay = ""
@@ -43,17 +43,17 @@ class WanNodes:
 
     def set_policy(self, policy: NodeTunnels.ValueType) -> bool:
         """Whether it is another one: then all nodes are to be set again."""
-        before, self._policy = self._policy, policy
+        before, self.policy = self.policy, policy
         return before != policy
 
     def vtep_of(self, node: Node) -> str:
         """Under the swarm's present policy."""
-        return vtep_of(node, self._policy)
+        return vtep_of(node, self.policy)
 
     def set_node(self, node: Node, removed: bool) -> None:
         """A node came, changed or went."""
         was_active, old = bool(self._outside), self._nodes.get(node.id)
-        new = self._told(node) if not removed and _takes_part(node, self._policy) else None
+        new = self._told(node) if not removed and _takes_part(node, self.policy) else None
         if new is None:
             self._nodes.pop(node.id, None)
         else:
@@ -92,7 +92,7 @@ class WanNodes:
             local_address=reach.local_address,
             inside=is_inside(node),
             mtu=reach.mtu,
-            required=self._policy == NodeTunnels.NODE_TUNNELS_REQUIRED,
+            required=self.policy == NodeTunnels.NODE_TUNNELS_REQUIRED,
         )
 
     def _note_relays(self, node: Node, told: WanNode | None) -> None:

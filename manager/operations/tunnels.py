@@ -7,15 +7,15 @@ from flota.v1.types_pb2 import NodeTunnels
 
 
 def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTunnels.ValueType) -> None:
-    """A node without tunnels would go on in the clear, and with packets that are too large for the other nodes' tasks.
+    """A node without tunnels would be cut off, or send packets that are too large for the other nodes' tasks.
 
-    Raises FailedPrecondition.
+    Asking for less is always allowed. Raises FailedPrecondition.
     """
     if wanted in (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, before):
         return
     tx.check_level("--node-tunnels", 4)
     nodes = [node for node in tx.nodes if node.description.engine.version]
-    if not has_tunnels(wanted) or all(map(is_inside, nodes)):
+    if not has_tunnels(wanted) or before == NodeTunnels.NODE_TUNNELS_REQUIRED or all(map(is_inside, nodes)):
         return
     lacking = sorted(
         node.description.hostname or node.id for node in nodes if not node.description.reach.HasField("key")

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.rules.mounts import TEMPLATE
 from flota.specs.volume_copies import is_copied, is_leased
-from flota.v1.network_options import PARENT_OPTION, is_in_lan
+from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.types_pb2 import GenericResource, PlacementStrategy, PortConfig, Resources
@@ -63,6 +63,8 @@ class Demand:
     copies: bool = False
     # Network devices through which its networks are in the LAN.
     devices: tuple[str, ...] = ()
+    # It is on a network that nodes carry as plain VXLAN, within a tunnel or not.
+    plain_networks: bool = False
     # It adds nothing to the node that is asked about, or is a job for that very node: pressure does not count.
     despite_pressure: bool = False
     # Its volume has yet to leave the drained node that is asked about.
@@ -98,6 +100,7 @@ class Demand:
             volumes=bound_volumes(task),
             copies=any(is_copied(mount) or is_leased(mount) for mount in spec.container.mounts),
             devices=_devices(task, find_network),
+            plain_networks=_has_plain_networks(task, find_network),
         )
 
 
@@ -120,6 +123,11 @@ def followed_volumes(task: Task) -> tuple[str, ...]:
 def _devices(task: Task, find_network: FindNetwork) -> tuple[str, ...]:
     networks = filter(None, (find_network(attachment.target) for attachment in task.spec.networks))
     return tuple(sorted({one.spec.driver.options[PARENT_OPTION] for one in networks if is_in_lan(one.spec)}))
+
+
+def _has_plain_networks(task: Task, find_network: FindNetwork) -> bool:
+    ids = (*(one.target for one in task.spec.networks), *(one.network_id for one in task.networks))
+    return any(not is_in_lan(one.spec) and not is_encrypted(one.spec) for one in filter(None, map(find_network, ids)))
 
 
 def _expanded(name: str, task: Task) -> str:

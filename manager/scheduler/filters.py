@@ -215,6 +215,13 @@ FILTERS = (
         _no_devices,
     ),
     Filter(
+        "tunnels",
+        lambda demand, info, nodes: not (demand.plain_networks and nodes.is_cut_off(info)),
+        "1 node lacks the required tunnels",
+        "{n} nodes lack the required tunnels",
+        lambda demand, info, nodes: "it has no tunnels to other nodes, and they are required: see flota doctor",
+    ),
+    Filter(
         "steady",
         lambda demand, info, nodes: info.id not in demand.avoided,
         "1 node was lost again and again",

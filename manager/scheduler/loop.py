@@ -30,7 +30,7 @@ from flota.manager.steps import sorted_in_steps
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
-from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability, PlacementStrategy, TaskState
 from flota.v1.volume_moves import outlasts_drain
@@ -70,6 +70,7 @@ class Scheduler(WatchLoop):
 
     def _begin(self) -> Iterator[None]:
         self._forget_all()
+        self._nodes.put_cluster(self._store.cluster)
         for node in self._store.nodes:
             self._nodes.put_node(node)
             yield
@@ -99,6 +100,8 @@ class Scheduler(WatchLoop):
                 self._note_succession(event.object)
             elif isinstance(event.object, Node):
                 self._note_node(event.object, event.old, removed)
+            elif isinstance(event.object, Cluster):
+                self._nodes.put_cluster(event.object)
             elif isinstance(event.object, Service) and removed:
                 self._nodes.forget_service(event.object.id)
                 self._affinities.forget(event.object.id)

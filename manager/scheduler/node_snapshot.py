@@ -40,6 +40,7 @@ async def picture_of(tables: ReadTables) -> Picture:
     nodes, services, tasks = list(tables.nodes), list(tables.services), list(tables.tasks)
     cluster = next(iter(tables.clusters), None)
     node_set = NodeSet()
+    node_set.put_cluster(cluster)
     strategy = cluster.spec.strategy if cluster is not None else SPREAD
     picture = Picture(node_set, Affinities(node_set), strategy, tables.networks.get, tables)
     for at, node in enumerate(nodes):

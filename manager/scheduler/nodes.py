@@ -14,11 +14,12 @@ from flota.manager.availability import availability, steady_from
 from flota.manager.clock import seconds
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
 from flota.specs.constraints import node_fits
+from flota.specs.required_tunnels import ALONE, standing_of
 from flota.v1.network_devices import has_device
-from flota.v1.objects_pb2 import Node, Task
+from flota.v1.objects_pb2 import Cluster, Node, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.task_states import is_set_aside
-from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, TaskState
+from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, NodeTunnels, TaskState
 
 # Seconds a failure counts, and how many make a node the last choice (SwarmKit's monitorFailures and maxFailures).
 FAILURES_COUNT_FOR = 300.0
@@ -124,6 +125,9 @@ class NodeSet:
         self.attracting: set[str] = set()
         # Tasks that are set aside, by node: a node that returns takes no others until it is known which of them run on.
         self.set_aside: dict[str, set[str]] = {}
+        self._tunnels = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
+        # An epoch, and the oldest node in it.
+        self._oldest = (-1, "")
         self._steady_from: dict[str, float] = {}
         self._held: dict[str, Held] = {}
         self._on_node: dict[str, set[str]] = {}
@@ -141,6 +145,22 @@ class NodeSet:
             self._steady_from[node.id] = at
         self.epoch += 1
         self.room += 1
+
+    def put_cluster(self, cluster: Cluster | None) -> None:
+        """The cluster may have changed."""
+        if cluster is not None and cluster.spec.node_tunnels != self._tunnels:
+            self._tunnels = cluster.spec.node_tunnels
+            self.epoch += 1
+            self.room += 1
+
+    def is_cut_off(self, info: NodeInfo) -> bool:
+        """Whether the node is apart from all others. Not the oldest: no join takes a swarm's first machine from it."""
+        if info.node.description.reach.HasField("key") or standing_of(info.node, self._tunnels) != ALONE:
+            return False
+        if self._oldest[0] != self.epoch:
+            oldest = min(self.nodes.values(), key=lambda one: (one.node.meta.created_at.ToNanoseconds(), one.id))
+            self._oldest = self.epoch, oldest.id
+        return info.id != self._oldest[1]
 
     def unsteady(self, now: float) -> set[str]:
         """The nodes that were lost again and again a short while ago; none if that is true of most."""
@@ -389,4 +409,5 @@ def statically_fits(demand: Demand, info: NodeInfo, nodes: NodeSet) -> bool:
         and platform_fits(demand.platforms, info.node)
         and (not demand.copies or info.node.description.copies_volumes)
         and (not demand.devices or not missing_devices(demand, info))
+        and not (demand.plain_networks and nodes.is_cut_off(info))
     )

@@ -138,6 +138,8 @@ class Placement:
             demand.volumes,
             demand.homes,
             demand.devices,
+            demand.copies,
+            demand.plain_networks,
             demand.avoided,
         )
         found = self._trees.get(key)

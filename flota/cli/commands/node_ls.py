@@ -77,8 +77,9 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
         print_rows(_COLUMNS, rows, form, quiet, _MORE | floating)
     if form in (None, "", "table") and not quiet:
         from flota.cli.doctor.addresses import clones, namesakes
+        from flota.cli.doctor.node_tunnels import cut_off
 
-        for finding in (*clones(nodes), *namesakes(nodes)):
+        for finding in (*clones(nodes), *namesakes(nodes), *cut_off(nodes, there.cluster.spec.node_tunnels)):
             session.warn(f"{finding.what}; {finding.advice}")
 
 

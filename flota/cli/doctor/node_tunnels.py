@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, warning
+from flota.specs.required_tunnels import cuts
 from flota.v1.node_reach import TUNNEL_PORT, data_path_of, has_tunnels, is_hidden, is_inside, open_address_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
@@ -18,6 +19,12 @@ def node_tunnels(nodes: Sequence[Node], policy: NodeTunnels.ValueType) -> Iterat
     if len(up) < 2 or all(map(is_inside, up.values())):
         return
     yield from _with_tunnels(up, policy) if has_tunnels(policy) else _without_tunnels(up, policy)
+
+
+def cut_off(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
+    """Nodes that lack the required tunnels."""
+    for cut in cuts(nodes, policy):
+        yield failure("tunnels", cut.cause, cut.remedy)
 
 
 def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
@@ -35,12 +42,13 @@ def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> I
 
 def _with_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> Iterator[Finding]:
     is_required = policy == NodeTunnels.NODE_TUNNELS_REQUIRED
+    yield from cut_off(up.values(), policy)
     for node in up.values():
         name, reach = node.description.hostname, node.description.reach
-        if not reach.HasField("key"):
+        if not reach.HasField("key") and not is_required:
             remedy = "install wireguard-tools and wireguard-go" if node.description.HasField("reach") else "upgrade it"
             harm = "its traffic with other places is not encrypted, and does not pass home routers"
-            yield (failure if is_required else warning)(f"node {name}", f"it has no tunnels: {harm}", remedy)
+            yield warning(f"node {name}", f"it has no tunnels: {harm}", remedy)
         for other in (up[node_id] for node_id in reach.unreached if node_id in up):
             effect = "traffic takes the relay, if both reach that" if is_required else "traffic is not encrypted"
             yield failure(

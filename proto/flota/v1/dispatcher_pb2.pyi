@@ -77,6 +77,7 @@ class SessionMessage(_message.Message):
     INSECURE_REGISTRIES_FIELD_NUMBER: _builtins.int
     NAMESAKES_FIELD_NUMBER: _builtins.int
     CLONE_REASON_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     LOCAL_SUBNETS_FIELD_NUMBER: _builtins.int
     session_id: _builtins.str
     root_ca: _builtins.bytes
@@ -112,6 +113,10 @@ class SessionMessage(_message.Message):
         """For a node that has just joined: other nodes with its hostname, and the addresses (no port) that managers saw them at."""
 
     @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For the user who has just joined the node: what keeps it from other nodes."""
+
+    @_builtins.property
     def local_subnets(self) -> Global___LocalSubnets:
         """Unset while the leader does not know them yet, and from older managers."""
 
@@ -129,11 +134,12 @@ class SessionMessage(_message.Message):
         insecure_registries: _abc.Iterable[_builtins.str] | None = ...,
         namesakes: _abc.Iterable[_types_pb2.Peer] | None = ...,
         clone_reason: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
         local_subnets: Global___LocalSubnets | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["local_subnets", b"local_subnets", "node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "local_subnets", b"local_subnets", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clone_reason", b"clone_reason", "floating_addresses", b"floating_addresses", "insecure_registries", b"insecure_registries", "local_subnets", b"local_subnets", "managers", b"managers", "namesakes", b"namesakes", "node", b"node", "registry_mirrors", b"registry_mirrors", "root_ca", b"root_ca", "session_id", b"session_id", "succeeds_to_floating_addresses", b"succeeds_to_floating_addresses", "takes_reports", b"takes_reports", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -13,7 +14,7 @@ from flota.manager.store import LocalProposer, Store, Transaction
 from flota.v1.dispatcher_pb2 import AssignmentsMessage
 from flota.v1.front_door import CERTIFICATE, PAGE, PURPOSE
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
-from flota.v1.types_pb2 import EndpointSpec, NodeState, PortConfig, TaskState
+from flota.v1.types_pb2 import EndpointSpec, NodeState, NodeTunnels, PortConfig, TaskState
 from tests.unit.dispatcher.swarm import ASSIGNED, DOWN, RUNNING, Held, network, service, task
 
 PENDING, STARTING, READY = TaskState.TASK_STATE_PENDING, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_READY
@@ -21,6 +22,7 @@ READY_NODE = NodeState.NODE_STATE_READY
 INGRESS, HOST = PortConfig.PUBLISH_MODE_INGRESS, PortConfig.PUBLISH_MODE_HOST
 COMPLETE, SHUTDOWN = TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_SHUTDOWN
 STATES = [PENDING, ASSIGNED, READY, STARTING, RUNNING, COMPLETE, SHUTDOWN, TaskState.TASK_STATE_FAILED]
+REQUIRED, OPTIONAL = NodeTunnels.NODE_TUNNELS_REQUIRED, NodeTunnels.NODE_TUNNELS_OPTIONAL
 NODES = ["w1", "w2", "w3"]
 
 
@@ -209,6 +211,47 @@ async def test_changes_add_up_to_the_complete_set(seed: int) -> None:
             # Workers take what waits at their own pace.
             if rng.random() < 0.3:
                 assert comparable(world.tell(node_id)) == comparable(world.anew(node_id))
+
+
+def placed(node_id: str, address: str, has_key: bool) -> Node:
+    made = Node(id=node_id)
+    made.description.data_path_address = made.status.address = address
+    made.status.state = READY_NODE
+    if has_key:
+        made.description.reach.key.port = 51822
+    return made
+
+
+def with_tunnels(policy: "NodeTunnels.ValueType") -> Cluster:
+    made = Cluster(id="cluster")
+    made.spec.node_tunnels = policy
+    return made
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_nodes_that_lack_a_required_tunnel_never_know_each_others_endpoints(seed: int) -> None:
+    rng, world = Random(seed), World()
+    await world.put(network("n1"), ingress(), publishing("web", INGRESS), with_tunnels(REQUIRED))
+    await world.put(*(placed(one, f"10.1.0.{one[1]}", has_key=False) for one in NODES))
+    await world.put(*(task(f"t{one}", one, "n1", state=RUNNING) for one in NODES))
+    for _ in range(40):
+        one = rng.choice(NODES)
+        moved = placed(one, f"{rng.choice(['10.1.0', '203.0.113'])}.{one[1]}", rng.random() < 0.6)
+        await world.put(moved if rng.random() < 0.8 else with_tunnels(rng.choice([REQUIRED, OPTIONAL])))
+        nodes = {node.id: node.description for node in world.store.nodes}
+        for here, there in product(NODES, NODES):
+            # As Held knows no nodes with tunnels.
+            world.touched[here] = {key: None for key in world.touched[here] if key[0] != "wan_node"}
+            held, pair = world.tell(here), (nodes[here], nodes[there])
+            is_open = (
+                here == there
+                or world.store.cluster.spec.node_tunnels == OPTIONAL
+                or all(one.data_path_address.startswith("10.") for one in pair)
+                or all(one.reach.HasField("key") for one in pair)
+            )
+            peer = held["peer", "n1", f"t{there}"]
+            assert (bool(peer.vtep), peer.ready, bool(held["peer", "n0", there].vtep)) == (is_open,) * 3
+            assert peer in [change.peer for change in world.assignments.complete(here)]
 
 
 async def ready_world() -> World:

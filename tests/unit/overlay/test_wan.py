@@ -171,6 +171,22 @@ def test_a_silent_peer_is_reached_through_the_relay():
     assert here.links.unreached(2 + SILENCE) == ["c2"]
 
 
+def test_both_ends_give_up_a_tunnel_that_works_one_way() -> None:
+    leader, key = Leader(PUBLIC, CLOUD[0], policy=NodeTunnels.NODE_TUNNELS_OPTIONAL), b"c2".ljust(32)
+    deaf, hearing = WireGuard(leader, "m1"), WireGuard(leader, "m1")
+    for one in (deaf, hearing):
+        one.step(0)
+        one.seen[key] = Seen(one.seen[key].allowed, 0.0, 92, "203.0.113.2:40000")
+        one.step(1)
+    [reset], _ = deaf.links.settings(deaf.seen, 2 + SILENCE)
+    assert reset.anew, "without a session it sends only attempts at a handshake"
+    assert reset.endpoint.startswith("203.0.113.2:")
+    for attempt in range(1, 5):
+        hearing.seen[key] = Seen(hearing.seen[key].allowed, 5.0 * attempt, 92 + 148 * attempt)
+        hearing.step(1 + 5 * attempt)
+    assert not hearing.links.ways(21)
+
+
 def test_the_learned_endpoint_of_a_home_is_never_overwritten():
     here = WireGuard(Leader(PUBLIC, CLOUD[0], HOMES[0]), "c2")
     here.step(0)
@@ -214,9 +230,12 @@ def test_doctor_names_a_silent_tunnel_and_a_node_without_any():
     without = node("c2", "203.0.113.2")
     without.description.reach.ClearField("key")
     home = node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"])
-    clear, silent = node_tunnels([PUBLIC, without, home], NodeTunnels.NODE_TUNNELS_REQUIRED)
-    assert "not encrypted" in clear.what
-    assert clear.verdict == silent.verdict != "ok"
+    closed, silent = node_tunnels([PUBLIC, without, home], NodeTunnels.NODE_TUNNELS_REQUIRED)
+    assert closed.what.startswith("c2 has no WireGuard, and tunnels are required")
+    assert closed.what.endswith("between it and h1, m1")
+    assert closed.verdict == silent.verdict == "failure"
+    [clear] = node_tunnels([PUBLIC, without], NodeTunnels.NODE_TUNNELS_OPTIONAL)
+    assert (clear.verdict, "not encrypted" in clear.what) == ("warning", True)
     assert "let UDP 51822 through to 203.0.113.1" in silent.advice
     assert not list(node_tunnels([PUBLIC, *HOMES], NodeTunnels.NODE_TUNNELS_REQUIRED))
 

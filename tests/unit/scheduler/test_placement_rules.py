@@ -15,8 +15,9 @@ from flota.manager.scheduler.placement import Group, Outcome, Placement
 from flota.specs.constraints import ConstraintError, node_fits, parse
 from flota.specs.limits import ALL_OF_NODE
 from flota.v1.network_devices import MOST_DEVICES, has_device, reported
+from flota.v1.objects_pb2 import Cluster as StoredCluster
 from flota.v1.objects_pb2 import Network, Node, Task
-from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState
+from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, NodeTunnels, TaskState
 
 GIB = 1 << 30
 
@@ -65,7 +66,7 @@ class Cluster:
 def test_the_filters_are_swarms_in_its_order_with_affinity_before_volumes_and_our_own_last() -> None:
     assert [one.name for one in FILTERS] == [
         "ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity", "volumes",
-        "release", "network devices", "steady",
+        "release", "network devices", "tunnels", "steady",
     ]  # fmt: skip
 
 
@@ -295,6 +296,35 @@ def with_devices(name: str, *devices: str) -> Node:
     made = node(name)
     made.description.network_devices.extend(devices)
     return made
+
+
+def test_a_node_without_required_tunnels_takes_no_task_of_a_plain_network() -> None:
+    nodes = [node(name) for name in ("first", "bare", "keyed", "private")]
+    for number, one in enumerate(nodes):
+        one.meta.created_at.seconds, one.status.address = number, f"203.0.113.{number}"
+    nodes[2].description.reach.key.port, nodes[3].status.address = 51822, "10.0.0.3"
+    cluster, stored = Cluster(*nodes), StoredCluster()
+    stored.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_REQUIRED
+    cluster.set.put_cluster(stored)
+    cluster.place(4, service_id="secret")
+    cluster.place(6, plain_networks=True)
+    assert (len(cluster.on("secret")), cluster.on()) == (4, {"first": 2, "keyed": 2, "private": 2})
+    [(_, why)] = cluster.place(plain_networks=True, constraints=("node.hostname==bare",)).unplaced
+    assert "1 node lacks the required tunnels" in why
+
+    stored.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_OPTIONAL
+    cluster.set.put_cluster(stored)
+    cluster.place(2, plain_networks=True)
+    assert cluster.on()["bare"] == 2
+
+
+def test_a_task_with_copies_keeps_off_an_older_worker_after_one_without() -> None:
+    old, new = node("old"), node("new")
+    new.description.copies_volumes = True
+    cluster = Cluster(old, new)
+    cluster.place(2, service_id="plain")
+    cluster.place(2, copies=True)
+    assert cluster.on() == {"new": 2}
 
 
 def test_tasks_in_the_lan_go_to_nodes_that_have_the_device_or_do_not_tell() -> None:

@@ -1,0 +1,89 @@
+"""Which nodes send each other nothing over plain networks: they need a tunnel, and one of them has none. Pure."""
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from flota.v1.node_reach import is_inside
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeState, NodeTunnels
+
+# Hostnames in one message.
+_MOST_NAMED = 5
+
+
+class Standing(NamedTuple):
+    """All that the rule asks of a node. The default is that of a node that lacks nothing."""
+
+    has_key: bool = True
+    is_inside: bool = True
+
+    def is_apart_from(self, other: "Standing") -> bool:
+        """Whether nothing may pass between two such nodes."""
+        return not (self.is_inside and other.is_inside) and not (self.has_key and other.has_key)
+
+
+ALONE = Standing(has_key=False, is_inside=False)
+
+
+class Cut(NamedTuple):
+    """A node without tunnels, and those that it is apart from."""
+
+    node: Node
+    others: list[Node]
+
+    @property
+    def cause(self) -> str:
+        """For users."""
+        names = sorted(map(_name, self.others))
+        more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
+        lack = "has no WireGuard" if self.node.description.HasField("reach") else "runs a flota without tunnels"
+        return (
+            f"{_name(self.node)} {lack}, and tunnels are required: plain networks and published ports carry nothing "
+            f"between it and {', '.join(names[:_MOST_NAMED])}{more}"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """For users."""
+        mend = "install wireguard-tools and wireguard-go there, and restart flota"
+        return (
+            f"{mend if self.node.description.HasField('reach') else 'upgrade flota there'}; "
+            "or let it send in the clear: flota swarm update --node-tunnels optional"
+        )
+
+
+def standing_of(node: Node, policy: NodeTunnels.ValueType) -> Standing:
+    """Only required tunnels keep nodes apart."""
+    if policy != NodeTunnels.NODE_TUNNELS_REQUIRED:
+        return Standing()
+    return Standing(node.description.reach.HasField("key"), is_inside(node))
+
+
+def are_apart(one: Node, other: Node, policy: NodeTunnels.ValueType) -> bool:
+    """Whether nothing may pass between two nodes."""
+    return one.id != other.id and standing_of(one, policy).is_apart_from(standing_of(other, policy))
+
+
+def cuts(nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> Iterator[Cut]:
+    """Among the nodes that are ready."""
+    ready = [(one, standing_of(one, policy)) for one in nodes if one.status.state == NodeState.NODE_STATE_READY]
+    kinds = {standing for _, standing in ready}
+    for node, own in ready:
+        if own.has_key or not any(map(own.is_apart_from, kinds)):
+            continue
+        if others := [one for one, standing in ready if one is not node and own.is_apart_from(standing)]:
+            yield Cut(node, others)
+
+
+def cuts_at(node_id: str, nodes: Iterable[Node], policy: NodeTunnels.ValueType) -> list[Cut]:
+    """Some that concern one node: its own, or else those of others."""
+    found = []
+    for cut in cuts(nodes, policy):
+        if cut.node.id == node_id:
+            return [cut]
+        found += [Cut(cut.node, [one]) for one in cut.others if one.id == node_id]
+    return found[:_MOST_NAMED]
+
+
+def _name(node: Node) -> str:
+    return node.description.hostname or node.id
