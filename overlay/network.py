@@ -294,7 +294,8 @@ class Network:
                 self._attached.set()
                 networks = {one.network_id for one in task.networks}
                 revision = self._model.revision
-                kept, sockets = await self._build(task)
+                with self.encryption.expecting(networks):
+                    kept, sockets = await self._build(task)
                 # Rounds leave out networks and tasks that are not in use yet, and only they publish ports.
                 needs_round = (
                     revision != self._model.revision
@@ -522,7 +523,7 @@ class Network:
         ports = self._publisher.hold_ports(task, attachments.reached_from_outside(plans))
         kept = attachments.memory(task, ports)
         try:
-            await self.encryption.program({*networks, *self._wanted.in_use()})
+            await self.encryption.program(self._wanted.in_use())
             sockets = await self._kernel.call(self._segments.attach, kept, plans, networks, forwardings)
             try:
                 await self._balancer.add(task.id, self._wanted.balance_of(kept, self._wanted.balances(networks)))

@@ -1,6 +1,7 @@
 """The NetworkChecks service on the leader: nodes check their connections to each other at the same time."""
 
 import asyncio
+import random
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
@@ -8,15 +9,25 @@ from typing import Any
 
 from flota.base.background import TaskGroup
 from flota.manager.nodecalls.calls import NodeCalls
-from flota.manager.nodecalls.trials import failed_trials, may_probe, ports_to_try, trial_networks, trials_of
+from flota.manager.nodecalls.port_trials import asker_of, ports_of
+from flota.manager.nodecalls.trials import (
+    as_seen_by,
+    failed_trials,
+    may_probe,
+    trial_networks,
+    trials_of,
+    without_passing_tasks,
+)
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, NotFound, Unsupported
+from flota.specs.required_tunnels import cuts_at
 from flota.specs.subnets import collisions
 from flota.v1 import checks_pb2_grpc
 from flota.v1.address_ranges import MOST_RANGES, parsed, ranges_of
 from flota.v1.checks_pb2 import (
     CheckedNode,
+    CheckedPort,
     CheckNetworksRequest,
     CheckNodeRequest,
     CheckNodeResponse,
@@ -53,8 +64,12 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         """One report per node that is not DOWN. What keeps a node from answering is in its report."""
         up = await self._up()
         groups = -(-len(up) // _AT_ONCE)
+        # Each check of a large swarm tries other pairs.
+        mixed = random.sample(up, len(up)) if groups > 1 else up
         for first in range(groups):
-            for report in await self._check(up[first::groups], up):
+            group = mixed[first::groups]
+            for report in await self._check(group, up):
+                report.nodes_left_out = len(up) - len(group)
                 yield report
 
     async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
@@ -71,12 +86,15 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         ranges = [*ranges_of(node), *parsed(reports[0].address_ranges)]
         for one in collisions(ranges, self._store.cluster, networks, self._store.nodes):
             answer.collisions.add(cause=one.cause("this node"), remedy=one.remedy, is_movable=one.is_movable)
+        for cut in cuts_at(node_id, up, (self._store.cluster or Cluster()).spec.node_tunnels):
+            answer.cuts.add(cause=cut.cause, remedy=cut.remedy)
         for report in reports:
             is_own = report.node_id == node_id
             answer.reports.add(
                 node_id=report.node_id,
                 error=report.error,
                 untried=report.untried,
+                nodes_left_out=len(others[_NEIGHBOURS:]) if is_own else 0,
                 ways=[one for one in report.ways if is_own or one.node_id == node_id],
                 trials=[one for one in report.trials if is_own or one.node_id == node_id],
                 ports=[one for one in report.ports if one.node_id == node_id],
@@ -92,37 +110,51 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
         return [node for node in self._store.nodes if node.status.state != NodeState.NODE_STATE_DOWN]
 
     async def _check(self, group: Sequence[Node], targets: Sequence[Node]) -> list[NetworkReport]:
-        """Each node of `group` tries the others of it, the ports of the next one, and the ways to all `targets`."""
+        """Each node of `group` tries the others of it, the ports of a neighbour, and the ways to all `targets`."""
         cluster = self._store.cluster or Cluster()
-        trial = trial_networks(group, cluster.spec.node_tunnels)
+        tunnels = cluster.spec.node_tunnels
+        trial = trial_networks(group, tunnels)
+        trials = {node.id: as_seen_by(node, trial, group, tunnels) for node in group}
         held: dict[str, Sequence[HeldTrial]] = {}
         untried: dict[str, str] = {}
 
         async def hold(node: Node, stack: AsyncExitStack) -> None:
             try:
-                held[node.id] = await self._hold(node, trial, stack)
+                held[node.id] = await self._hold(node, trials[node.id], stack)
             except (FlotaError, TimeoutError) as error:
                 untried[node.id] = str(error) or f"it was not ready after {_HOLD_LIMIT:.0f} s"
 
-        async def ask(node: Node, neighbour: Node) -> NetworkReport:
+        async def ask(node: Node, ports: Sequence[CheckedPort]) -> NetworkReport:
             request = CheckNetworksRequest(
-                nodes=[_checked(one) for one in targets if may_probe(node, one, cluster.spec.node_tunnels)],
-                trials=trials_of(node.id, trial, held),
-                ports=ports_to_try(self._store, node, neighbour),
+                nodes=[_checked(one) for one in targets if may_probe(node, one, tunnels)],
+                trials=trials_of(node.id, trials[node.id], held),
+                ports=[one for one in ports if not one.untried],
             )
             report = await self._ask(node, request)
             report.untried = untried.get(node.id, "")
             report.trials.extend(failed_trials(held.get(node.id, ())))
+            report.ports.extend(one for one in ports if one.untried)
+            paths = without_passing_tasks(report.paths, self._store)
+            del report.paths[:]
+            report.paths.extend(paths)
             return report
 
         async with self._trying, AsyncExitStack() as stack:
             async with TaskGroup() as tasks:
                 for node in group if len(group) > 1 else ():
                     tasks.create_task(hold(node, stack), name="trial networks")
+            ports = await self._ports_by_asker(group)
             async with TaskGroup() as tasks:
-                pairs = zip(group, (*group[1:], group[0]), strict=True)
-                asking = [tasks.create_task(ask(*pair), name="network check") for pair in pairs]
+                asking = [tasks.create_task(ask(node, ports[node.id]), name="network check") for node in group]
         return [one.result() for one in asking]
+
+    async def _ports_by_asker(self, group: Sequence[Node]) -> dict[str, list[CheckedPort]]:
+        ports: dict[str, list[CheckedPort]] = {node.id: [] for node in group}
+        for node in group:
+            ports[asker_of(node, group).id] += ports_of(self._store, node)
+            # There may be thousands of services, and this thread carries Raft's heartbeats.
+            await asyncio.sleep(0)
+        return ports
 
     async def _hold(self, node: Node, request: HoldTrialRequest, stack: AsyncExitStack) -> Sequence[HeldTrial]:
         """Have a node on the trial networks until `stack` closes. Raises FlotaError, TimeoutError."""

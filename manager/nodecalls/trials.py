@@ -1,4 +1,4 @@
-"""What nodes are asked to try during a network check: trial networks, and each other's published ports. Pure."""
+"""What nodes are asked to try during a network check: trial networks, and the ways beneath them. Pure."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
@@ -7,16 +7,16 @@ from flota.manager.allocator.networks import FIRST_VNI
 from flota.manager.dispatcher.peers import endpoint_of, is_ready, node_peer
 from flota.manager.dispatcher.wan_nodes import vtep_of
 from flota.manager.store import ReadTables
-from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, HeldTrial, HoldTrialRequest
+from flota.specs.required_tunnels import are_apart
+from flota.v1.checks_pb2 import CheckedPath, CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.network_options import ENCRYPTED_OPTION
 from flota.v1.node_reach import data_path_of, is_hidden, is_inside
 from flota.v1.objects_pb2 import Network, Node
-from flota.v1.types_pb2 import NodeTunnels, PortConfig
+from flota.v1.types_pb2 import NodeTunnels
 
 _PLAIN, _ENCRYPTED = "trialplain", "trialencrypted"
 # For documentation (RFC 5737); the networks are internal, so any would do.
 _SUBNET = IPv4Network("192.0.2.0/24")
-MOST_PORTS = 20
 
 
 def trial_networks(
@@ -32,7 +32,7 @@ def trial_networks(
         network.ipam.add(subnet=str(_SUBNET))
         request.networks.append(network)
         for host, node in enumerate(nodes, 1):
-            if network_id == _PLAIN or (node.description.tunnel_keys and _holds_trials(node)):
+            if network_id == _PLAIN or (node.description.tunnel_keys and holds_trials(node)):
                 endpoint = endpoint_of(node, vtep_of(node, tunnels))
                 peer = node_peer(network_id, node.id, endpoint, lambda one: one == _ENCRYPTED)
                 peer.addresses.append(f"{_SUBNET[host]}/{_SUBNET.prefixlen}")
@@ -40,7 +40,16 @@ def trial_networks(
     return request
 
 
-def _holds_trials(node: Node) -> bool:
+def as_seen_by(
+    node: Node, request: HoldTrialRequest, nodes: Sequence[Node], tunnels: NodeTunnels.ValueType
+) -> HoldTrialRequest:
+    """As on real networks, a node has no way in the clear to those that it is apart from."""
+    apart = {one.id for one in nodes if are_apart(node, one, tunnels)}
+    peers = [peer for peer in request.peers if peer.tunnel_keys or peer.node_id not in apart]
+    return HoldTrialRequest(networks=request.networks, peers=peers)
+
+
+def holds_trials(node: Node) -> bool:
     """A tunnel to an earlier release's worker would have no handshake, and count as broken. One release added both."""
     return node.description.renumbers_networks
 
@@ -74,38 +83,24 @@ def may_probe(node: Node, target: Node, tunnels: NodeTunnels.ValueType) -> bool:
     if node.id == target.id or not data_path_of(target):
         return False
     has_keys = all(one.description.reach.HasField("key") for one in (node, target))
-    return _is_open(target, node) or (has_keys and tunnels == NodeTunnels.NODE_TUNNELS_REQUIRED)
+    return is_open(target, node) or (has_keys and tunnels == NodeTunnels.NODE_TUNNELS_REQUIRED)
 
 
-def _is_open(target: Node, to: Node) -> bool:
+def is_open(target: Node, to: Node) -> bool:
+    """Whether the target's own address leads to it, without a tunnel."""
     return bool(data_path_of(target)) and not is_hidden(target) and (is_inside(to) or not is_inside(target))
 
 
-def ports_to_try(tables: ReadTables, node: Node, neighbour: Node) -> list[CheckedPort]:
-    """Those of its neighbour, unless they are in another private network; behind a router also its own."""
-    found = published_ports(tables, neighbour.id) if _is_open(neighbour, node) and neighbour is not node else []
-    return found + (published_ports(tables, node.id) if is_hidden(node) else [])
+def without_passing_tasks(paths: Iterable[CheckedPath], tables: ReadTables) -> list[CheckedPath]:
+    """The paths without the unanswered ones from or to a task that has gone since, or is going."""
 
+    def counts(path: CheckedPath) -> bool:
+        asker = tables.tasks.get(path.task_id)
+        # A worker of an earlier release does not say who asked.
+        if path.task_id and (asker is None or not is_ready(asker)):
+            return False
+        there = filter(is_ready, tables.tasks.by("node", path.node_id))
+        places = (place for task in there for place in task.networks if place.network_id == path.network_id)
+        return any(one.partition("/")[0] == path.address for place in places for one in place.addresses)
 
-def published_ports(tables: ReadTables, node_id: str) -> list[CheckedPort]:
-    """Some TCP ports that every address of this node should answer: one of each service first."""
-    found = set()
-    for service in tables.services:
-        ports = _everywhere(service.endpoint.ports, PortConfig.PUBLISH_MODE_INGRESS)
-        if ports and any(map(is_ready, tables.tasks.by("service", service.id))):
-            found |= {(rank, port, service.spec.annotations.name) for rank, port in enumerate(ports)}
-    for task in filter(is_ready, tables.tasks.by("node", node_id)):
-        ports = _everywhere(task.status.ports.ports, PortConfig.PUBLISH_MODE_HOST)
-        found |= {(rank, port, task.service_annotations.name) for rank, port in enumerate(ports)}
-    return [CheckedPort(node_id=node_id, port=port, service=name) for _, port, name in sorted(found)[:MOST_PORTS]]
-
-
-def _everywhere(ports: Iterable[PortConfig], mode: PortConfig.PublishMode.ValueType) -> list[int]:
-    """The TCP ports of that mode that are not limited to one address or interface."""
-    return [
-        port.published_port
-        for port in ports
-        if (port.publish_mode, port.protocol) == (mode, PortConfig.PROTOCOL_TCP)
-        and 0 < port.published_port < 1 << 16
-        and not (port.host_address or port.interface)
-    ]
+    return [path for path in paths if path.round_trip_seconds or counts(path)]

@@ -10,7 +10,7 @@ import json
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +30,7 @@ from flota.v1.checks_pb2 import (
     CheckedNode,
     CheckedPath,
     CheckedPort,
+    CheckedTrial,
     CheckedTunnel,
     CheckedWay,
     CheckNetworksRequest,
@@ -49,6 +50,9 @@ _THREADS = 32
 _LIMIT = 20.0
 # Seconds after which a node leaves the trial networks, whatever has become of the leader.
 _TRIAL_LIMIT = 90.0
+_MORE_TRIES = 2
+# Seconds for which a handshake may be too new for the last probe.
+_JUST_NOW = 3.0
 
 
 @dataclass(frozen=True)
@@ -113,7 +117,7 @@ class Checkup:
             nodes = [CheckedNode(id=one.id, address=self._view.way_to(one.id, one.address)) for one in nodes]
             ways = [on_thread(look, node, (self._view.port, *PORTS)) for node in nodes]
             inside = [on_thread(self._check_task, task, paths) for task, paths in self._checked_tasks()]
-            trials = [on_thread(try_path, trial, self._view.run_directory) for trial in request.trials]
+            trials = [on_thread(self._try_path, trial) for trial in request.trials]
             addresses = {node.id: node.address for node in request.nodes} | {self._view.node_id: "127.0.0.1"}
             ports = [on_thread(try_port, port, addresses[port.node_id]) for port in request.ports]
             report = NetworkReport(node_id=self._view.node_id, ways=await asyncio.gather(*ways))
@@ -128,12 +132,23 @@ class Checkup:
         report.now.GetCurrentTime()
         return report
 
+    def _try_path(self, asked: CheckedTrial) -> CheckedTrial:
+        """Handshakes that cross spoil each other, and may do so again: as long as they arrive, nothing is blocked."""
+        directory = self._view.run_directory
+        found = try_path(asked, directory)
+        for _ in range(_MORE_TRIES if asked.encrypted else 0):
+            if found.passes or found.error or not is_shaking_hands(read_tunnels(directory), time.time()):
+                break
+            found = try_path(asked, directory)
+        return found
+
     def _checked_tasks(self) -> list[tuple[Task, list[CheckedPath]]]:
         """A task of each service here, and one on each network, with a task of every other node there to ask."""
         seen: set[str] = set()
         networks: set[str] = set()
         chosen: list[tuple[Task, list[CheckedPath]]] = []
-        for task in self._view.tasks:
+        # Other nodes may not know yet a task that is coming, and no longer one that is going.
+        for task in sorted(self._view.tasks, key=self._is_ready, reverse=True):
             new = {one.network_id for one in task.networks} - networks
             is_trial = task.id in new
             if task.networks and not is_trial and (new or task.service_id not in seen) and len(chosen) < _MOST_NAMES:
@@ -141,6 +156,10 @@ class Checkup:
                 networks |= new
                 chosen.append((task, [path for network_id in sorted(new) for path in self._elsewhere(network_id)]))
         return chosen
+
+    def _is_ready(self, task: Task) -> bool:
+        peers = (self._view.model.by_id(one.network_id)[0].get(task.id) for one in task.networks)
+        return any(peer is not None and peer.ready for peer in peers)
 
     def _elsewhere(self, network_id: str) -> list[CheckedPath]:
         """One ready task of each other node on a network, at an address of each IP version."""
@@ -183,7 +202,7 @@ class Checkup:
         found.addresses.extend(answer["addresses"])
         found.error = answer["error"]
         for path, took in zip(paths, answer["round_trips"], strict=True):
-            path.round_trip_seconds = took or 0.0
+            path.round_trip_seconds, path.task_id = took or 0.0, task.id
         return found, paths
 
 
@@ -225,14 +244,21 @@ def read_tunnels(run_directory: Path) -> str:
     return done.stdout
 
 
+def _peers_in(dump: str) -> Iterator[list[str]]:
+    rows = (line.split("\t") for line in dump.splitlines())
+    return (words for words in rows if len(words) == 9 and words[3] != "(none)" and not words[0].startswith(WAN_PREFIX))
+
+
+def is_shaking_hands(dump: str, now: float) -> bool:
+    """Whether a peer has been heard, and has no session yet or only just."""
+    return any(int(words[6]) and (not int(words[5]) or now - int(words[5]) < _JUST_NOW) for words in _peers_in(dump))
+
+
 def tunnels_of(dump: str, now: float) -> list[CheckedTunnel]:
     """The peers in what `wg show all dump` says. A node with two keys is one peer. `now`: seconds since the epoch."""
     newest: dict[str, int] = {}
     ports: dict[str, set[int]] = {}
-    for line in dump.splitlines():
-        words = line.split("\t")
-        if len(words) != 9 or words[3] == "(none)" or words[0].startswith(WAN_PREFIX):
-            continue
+    for words in _peers_in(dump):
         host, _, port = words[3].rpartition(":")
         address = host.strip("[]")
         newest[address] = max(newest.get(address, 0), int(words[5]))

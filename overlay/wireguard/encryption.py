@@ -5,7 +5,8 @@ keys.py defines the keys, key_rotation.py when they change, mesh.py configures t
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from flota.base.background import cancel, lasting
@@ -34,6 +35,8 @@ class Encryption:
         self._awaits_sessions = False
         # Whether there may be tunnels: those of an earlier worker are not known yet.
         self._is_used = True
+        # Networks of tasks that are being attached, once for each.
+        self._coming: list[str] = []
         # The WireGuard implementation on this machine: "kernel", "wireguard-go", or "" for none.
         self.implementation = ""
         # Our public keys that managers distribute to other nodes.
@@ -87,9 +90,19 @@ class Encryption:
         network = self._model.networks.get(network_id)
         return network is not None and is_encrypted(network.spec)
 
+    @contextmanager
+    def expecting(self, network_ids: Collection[str]) -> Iterator[None]:
+        """These count as in use meanwhile: a peer that is removed in mid-handshake costs five seconds."""
+        self._coming += network_ids
+        try:
+            yield
+        finally:
+            for network_id in network_ids:
+                self._coming.remove(network_id)
+
     async def program(self, network_ids: Iterable[str]) -> None:
         """Have tunnels to every node that shares one of these networks, if it is encrypted. Raises OverlayError."""
-        encrypted = list(filter(self.is_encrypted, network_ids))
+        encrypted = list(filter(self.is_encrypted, {*network_ids, *self._coming}))
         if not encrypted and not self._is_used:
             return
         self._is_used = bool(encrypted)

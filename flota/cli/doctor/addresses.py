@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 
 if TYPE_CHECKING:
+    from flota.v1.checks_pb2 import NetworkReport
     from flota.v1.local_pb2 import InfoResponse
     from flota.v1.objects_pb2 import Node
 
@@ -61,6 +62,23 @@ def misadvertised(nodes: Iterable[Node]) -> Iterator[Finding]:
                 f"{node.description.hostname or node.id} advertises {told}, which none of its interfaces has, and the "
                 f"managers see it at {seen}",
                 f"unless {told} leads there, too, run on it: flota swarm join --advertise-addr {seen} MANAGER",
+            )
+
+
+def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) -> Iterator[Finding]:
+    """Workers of an earlier release, which do not follow their address: the one that they tell answers no node."""
+    from flota.v1.node_addresses import node_address
+
+    ways = [way for report in reports for way in report.ways]
+    silent = {way.node_id for way in ways} - {way.node_id for way in ways if way.round_trip_seconds}
+    for node in nodes:
+        told, seen = node_address(node.description.data_path_address), node_address(node.status.address)
+        if node.id in silent and not node.description.HasField("reach") and told and seen and told != seen:
+            yield failure(
+                "address",
+                f"{node.description.hostname or node.id} advertises {told}, which does not answer, and the managers "
+                f"see it at {seen}: its flota is too old to follow a new address",
+                "upgrade flota there, or put the address back",
             )
 
 

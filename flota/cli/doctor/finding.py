@@ -18,11 +18,18 @@ class Finding:
     what: str
     # What to do, when something is wrong.
     advice: str = ""
+    # False: nothing is known to be wrong, as it could not be tried.
+    tried: bool = True
 
 
 def ok(area: str, what: str) -> Finding:
     """All is well."""
     return Finding(area, "ok", what)
+
+
+def untried(area: str, what: str, advice: str) -> Finding:
+    """No fault, and no proof that there is none."""
+    return Finding(area, "ok", f"not tried: {what}", advice, tried=False)
 
 
 def warning(area: str, what: str, advice: str) -> Finding:

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
 
 import grpc
 
 from flota.cli.doctor import network, subnets, trials
+from flota.cli.doctor.addresses import moved_without_word
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.client.session import failure_of
+from flota.specs.required_tunnels import cuts
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
 from flota.v1.containers_pb2 import ListBridgesRequest, ListContainersRequest
 from flota.v1.control_pb2 import GetClusterRequest, ListNetworksRequest, ListNodesRequest, ListTasksRequest
@@ -23,34 +26,53 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
 
 _AREA = "networks"
-# Wrong DNS answers may be out of date for a moment: check again, up to so many times.
+# What is found of tasks may be out of date for a moment, while one comes or goes: check up to so many times.
 _TRIES = 3
 _PAUSE = 0.5
 # Seconds for a worker to list what it has.
 _LIST_LIMIT = 15.0
 
 
+class _Checked(NamedTuple):
+    of_nodes: list[Finding]
+    of_tasks: list[Finding]
+
+
 async def of_all_nodes(session: Session) -> list[Finding]:
     """Every finding, on a manager. Raises gRPC's error."""
+    return await _confirmed(_check_all, session)
+
+
+async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: Session) -> list[Finding]:
+    """Faults of tasks count if they last, or if a fault between nodes explains them."""
     for _ in range(_TRIES - 1):
-        found, in_flux = await _check_all(session)
-        if not in_flux:
-            return found
+        found = await check(session)
+        is_explained = any(one.verdict == "failure" for one in found.of_nodes)
+        if is_explained or all(one.verdict == "ok" for one in found.of_tasks):
+            break
         await asyncio.sleep(_PAUSE)
-    return (await _check_all(session))[0]
+    else:
+        found = await check(session)
+    return [*found.of_nodes, *found.of_tasks]
 
 
 async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
     """What is wrong, or one line: of all nodes on a manager, else of this node with some others."""
     try:
-        found = await (of_all_nodes(session) if is_manager else _of_this_node(session))
+        found = await (of_all_nodes(session) if is_manager else _confirmed(_of_this_node, session))
     except grpc.aio.AioRpcError as error:
         what = f"not tried: {failure_of(error, session.host)}"
         if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
             return [warning(_AREA, what, "run flota network doctor on a manager")]
         return [failure(_AREA, what, "are most managers up? flota node ls")]
-    wrong = [Finding(_AREA, one.verdict, f"{one.area}: {one.what}", one.advice) for one in found if one.verdict != "ok"]
-    return wrong or [ok(_AREA, f"checks passed: {len(found)} (on a manager, flota network doctor lists them)")]
+    open_ones = [one for one in found if one.verdict != "ok" or not one.tried]
+    told = [replace(one, area=_AREA, what=f"{one.area}: {one.what}") for one in open_ones]
+    if any(one.verdict != "ok" for one in told):
+        return told
+    return [
+        ok(_AREA, f"checks passed: {len(found) - len(told)} (on a manager, flota network doctor lists them)"),
+        *told,
+    ]
 
 
 async def local_networks(session: Session) -> list[Finding]:
@@ -68,28 +90,30 @@ async def local_networks(session: Session) -> list[Finding]:
     return list(subnets.of_this_node(networks, status.address_ranges, used))
 
 
-async def _of_this_node(session: Session) -> list[Finding]:
+async def _of_this_node(session: Session) -> _Checked:
     answer = await session.agent.CheckNode(CheckNodeRequest())
     names = network.Names(nodes=dict(answer.hostnames), networks={}, addresses={})
     found = [subnets.collision(one.cause, f"on a manager: {one.remedy}", one.is_movable) for one in answer.collisions]
-    return [
+    looked = [report for report in answer.reports if not report.error]
+    of_nodes = [
         *(found or [ok(subnets.AREA, "no network collides with this node's addresses or routes")]),
         *network.unchecked_nodes((), answer.reports, names),
-        *_between_nodes(answer.reports, names, answer.has_encrypted_networks),
+        *(failure("tunnels", one.cause, one.remedy) for one in answer.cuts),
+        *_between_nodes(looked, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),
     ]
+    return _Checked(of_nodes, list(trials.ports(looked, names)))
 
 
-def _between_nodes(reports: Sequence[NetworkReport], names: network.Names, encrypts: bool) -> list[Finding]:
-    looked = [report for report in reports if not report.error]
+def _between_nodes(
+    looked: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool
+) -> list[Finding]:
     return [
         *network.ways(trials.without_filtered_pings(looked), names),
-        *trials.trials(looked, names, encrypts),
-        *trials.ports(looked, names),
+        *trials.trials(looked, names, encrypts, is_cut),
     ]
 
 
-async def _check_all(session: Session) -> tuple[list[Finding], bool]:
-    """The findings, and whether DNS answers were wrong: these may just have been changing."""
+async def _check_all(session: Session) -> _Checked:
     reports = [report async for report in session.checks.CheckNetworks(CheckNetworksRequest())]
     cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
     nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
@@ -109,20 +133,23 @@ async def _check_all(session: Session) -> tuple[list[Finding], bool]:
     ranges = {report.node_id: report.address_ranges for report in looked}
     for node in nodes:
         node.description.address_ranges.extend(ranges.get(node.id, ()))
-    told_names = list(network.names_right(looked, network.in_service(tasks, nodes), names))
     encrypts = any(is_encrypted(one.spec) for one in networks.networks)
     found = [
         *subnets.subnets(cluster, networks.networks, nodes, tasks),
         *network.unchecked_nodes(nodes, reports, names),
-        *_between_nodes(looked, names, encrypts),
+        *moved_without_word(nodes, looked),
+        *_between_nodes(looked, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),
         *network.encryption(nodes, encrypts, names),
         *(network.tunnels(looked, names) if encrypts else ()),
         *node_tunnels(nodes, cluster.spec.node_tunnels),
-        *network.paths(looked, names),
-        *told_names,
         *network.addresses(networks.use, names),
         *network.clocks(looked, names),
     ]
     if len(nodes) == 1:
         found.insert(0, ok("ways", "this is the only node"))
-    return found, any(one.verdict != "ok" for one in told_names)
+    of_tasks = [
+        *trials.ports(looked, names),
+        *network.paths(looked, names),
+        *network.names_right(looked, network.in_service(tasks, nodes), names),
+    ]
+    return _Checked(found, of_tasks)

@@ -15,7 +15,9 @@ def report(found: list[Finding], form: str | None) -> None:
         from flota.cli.output.objects import print_data
 
         rows = [
-            {"area": each.area, "verdict": each.verdict, "what": each.what, "advice": each.advice} for each in found
+            {"area": each.area, "verdict": each.verdict, "what": each.what, "advice": each.advice}
+            | ({} if each.tried else {"tried": False})
+            for each in found
         ]
         print_data(rows, form)
     else:
@@ -31,7 +33,7 @@ def _lines(found: list[Finding]) -> list[str]:
     width = max((len(each.area) for each in found), default=0)
     lines = []
     for each in found:
-        sign, colour = _SIGNS[each.verdict]
+        sign, colour = _SIGNS[each.verdict] if each.tried else ("?", "yellow")
         lines.append(f"{painted(sign, colour)} {each.area:<{width}}  {each.what}")
         if each.advice:
             lines.append(f"  {'':<{width}}  → {each.advice}")
@@ -39,4 +41,5 @@ def _lines(found: list[Finding]) -> list[str]:
     words = [
         f"{count} {word}{'s' if count != 1 else ''}" for count, word in zip(counts, ("failure", "warning"), strict=True)
     ]
-    return [*lines, "", ", ".join(words) if any(counts) else "All is well."]
+    fine = "All is well." if all(each.tried for each in found) else "No fault found, but not everything was tried."
+    return [*lines, "", ", ".join(words) if any(counts) else fine]

@@ -4,25 +4,40 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from flota.cli.doctor.finding import Finding, failure, ok, warning
+from flota.cli.doctor.finding import Finding, failure, ok, untried, warning
 from flota.cli.doctor.network import Names
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, NetworkReport
+from flota.v1.front_door import THE_DOOR
 from flota.v1.node_reach import TUNNEL_PORT, is_tunnel_address
 
+_PORTS = "published ports"
+_MOST_NAMED = 10
+_BY_HAND = "try them with a client of your own"
 _NAT = "behind NAT a node must advertise its public address (--advertise-addr)"
 
 
-def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool) -> Iterator[Finding]:
-    """Each pair of nodes over each kind of network. `encrypts`: the swarm has an encrypted network."""
+def trials(reports: Sequence[NetworkReport], names: Names, encrypts: bool, is_cut: bool = False) -> Iterator[Finding]:
+    """Each pair of nodes over each kind of network.
+
+    `encrypts`: the swarm has an encrypted network. `is_cut`: some nodes lack required tunnels, and may try nothing.
+    """
+    if left_out := max((one.nodes_left_out for one in reports), default=0):
+        what = f"networks between a node and up to {left_out} of the others"
+        yield untried("pairs of nodes", what, "flota network doctor on a manager tries 50 together, others each time")
     for report in reports:
         if report.untried:
             what = f"trial networks could not be tried there: {report.untried}"
             yield warning(f"node {names.node(report.node_id)}", what, "upgrade flota there, or check again")
     tunnelled = {(one.node_id, way.node_id) for one in reports for way in one.ways if is_tunnel_address(way.address)}
-    if len(reports) > 1 and not any(one.trials or one.untried for one in reports):
+    if len(reports) > 1 and not is_cut and not any(one.trials or one.untried for one in reports):
         yield warning("plain networks", "no packets were sent over networks", "upgrade flota on the leader")
     for kind, encrypted in (("plain", False), ("encrypted", True)):
         tried = [(one.node_id, trial) for one in reports for trial in one.trials if trial.encrypted == encrypted]
+        # A handshake may succeed only after one end has given up: the other's packets went there and back.
+        late = {(trial.node_id, node_id) for node_id, trial in tried if encrypted and trial.passes}
+        tried = [
+            (node_id, one) for node_id, one in tried if one.passes or one.error or (node_id, one.node_id) not in late
+        ]
         wrong = [(node_id, trial) for node_id, trial in tried if trial.error or trial.passes < trial.mtu]
         for node_id, trial in wrong:
             what, advice = _lost(names.node(node_id), trial, names, (node_id, trial.node_id) in tunnelled)
@@ -61,8 +76,9 @@ def without_filtered_pings(reports: Iterable[NetworkReport]) -> Iterator[Network
 
 
 def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
-    """Published ports, each tried from another node."""
-    tried = [(report.node_id, port) for report in reports for port in report.ports]
+    """Published ports and the front door's, each tried from another node."""
+    listed = [(report.node_id, port) for report in reports for port in report.ports]
+    tried = [(node_id, port) for node_id, port in listed if not port.untried]
     refusing: dict[tuple[str, int], list[str]] = {}
     for node_id, port in tried:
         there = names.node(port.node_id)
@@ -70,16 +86,28 @@ def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
             refusing.setdefault((port.service, port.port), []).append(there)
         elif port.answer != CheckedPort.ANSWER_ACCEPTED:
             yield failure(
-                "published ports",
+                _PORTS,
                 f"port {port.port} of {port.service} on {there} does not answer {names.node(node_id)}",
                 f"mend other failures first; let TCP {port.port} through to {there}, and run flota doctor there",
             )
     for (service, number), nodes in sorted(refusing.items()):
+        listen = f"its program must listen on the target port at 0.0.0.0: flota service logs {service}"
         yield warning(
-            "published ports",
+            _PORTS,
             f"port {number} of {service} refuses connections on {', '.join(sorted(nodes))}",
-            f"its program must listen on the target port at 0.0.0.0: flota service logs {service}",
+            "does a firewall reject it? flota doctor there" if service == THE_DOOR else listen,
         )
-    if tried and all(port.answer == CheckedPort.ANSWER_ACCEPTED for _, port in tried):
-        count, answering = len({port.port for _, port in tried}), len({port.node_id for _, port in tried})
-        yield ok("published ports", f"TCP ports that answer a neighbour: {count}; nodes tried: {answering}")
+    by_neighbours = [port for node_id, port in tried if node_id != port.node_id]
+    if by_neighbours and all(port.answer == CheckedPort.ANSWER_ACCEPTED for _, port in tried):
+        count, answering = len({one.port for one in by_neighbours}), len({one.node_id for one in by_neighbours})
+        yield ok(_PORTS, f"TCP ports that answer a neighbour: {count}; nodes tried: {answering}")
+    if alone := sorted({names.node(node_id) for node_id, port in tried if node_id == port.node_id}):
+        yield untried(_PORTS, f"those of {_some(alone)} from another machine", _BY_HAND)
+    left = {(port.port, port.service, port.untried) for _, port in listed if port.untried}
+    if left:
+        yield untried(_PORTS, _some([f"{port} of {name} ({why})" for port, name, why in sorted(left)]), _BY_HAND)
+
+
+def _some(words: Sequence[str]) -> str:
+    more = len(words) - _MOST_NAMED
+    return ", ".join(words[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")

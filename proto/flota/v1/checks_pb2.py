@@ -28,7 +28,7 @@ from flota.v1 import objects_pb2 as flota_dot_v1_dot_objects__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/checks.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x19\x66lota/v1/dispatcher.proto\x1a\x16\x66lota/v1/objects.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8a\x01\n\x14\x43heckNetworksRequest\x12$\n\x05nodes\x18\x01 \x03(\x0b\x32\x15.flota.v1.CheckedNode\x12&\n\x06trials\x18< \x03(\x0b\x32\x16.flota.v1.CheckedTrial\x12$\n\x05ports\x18= \x03(\x0b\x32\x15.flota.v1.CheckedPort\"]\n\x10HoldTrialRequest\x12#\n\x08networks\x18\x01 \x03(\x0b\x32\x11.flota.v1.Network\x12$\n\x05peers\x18\x02 \x03(\x0b\x32\x15.flota.v1.NetworkPeer\";\n\tHeldTrial\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x0b\n\x03mtu\x18\x02 \x01(\r\x12\r\n\x05\x65rror\x18\x03 \x01(\t\":\n\x11HoldTrialResponse\x12%\n\x08networks\x18\x01 \x03(\x0b\x32\x13.flota.v1.HeldTrial\"\x83\x01\n\x0c\x43heckedTrial\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x11\n\tencrypted\x18\x02 \x01(\x08\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x0b\n\x03mtu\x18\x05 \x01(\r\x12\x0e\n\x06passes\x18\x06 \x01(\r\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"\xaf\x01\n\x0b\x43heckedPort\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x0f\n\x07service\x18\x03 \x01(\t\x12,\n\x06\x61nswer\x18\x04 \x01(\x0e\x32\x1c.flota.v1.CheckedPort.Answer\"B\n\x06\x41nswer\x12\x0f\n\x0b\x41NSWER_NONE\x10\x00\x12\x13\n\x0f\x41NSWER_ACCEPTED\x10\x01\x12\x12\n\x0e\x41NSWER_REFUSED\x10\x02\"\x12\n\x10\x43heckNodeRequest\"\xc9\x02\n\x11\x43heckNodeResponse\x12\x39\n\ncollisions\x18\x01 \x03(\x0b\x32%.flota.v1.CheckNodeResponse.Collision\x12(\n\x07reports\x18\x02 \x03(\x0b\x32\x17.flota.v1.NetworkReport\x12=\n\thostnames\x18\x03 \x03(\x0b\x32*.flota.v1.CheckNodeResponse.HostnamesEntry\x12\x1e\n\x16has_encrypted_networks\x18\x04 \x01(\x08\x1a>\n\tCollision\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x0e\n\x06remedy\x18\x02 \x01(\t\x12\x12\n\nis_movable\x18\x03 \x01(\x08\x1a\x30\n\x0eHostnamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"*\n\x0b\x43heckedNode\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\x8e\x01\n\nCheckedWay\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x1a\n\x12round_trip_seconds\x18\x03 \x01(\x01\x12\x0b\n\x03mtu\x18\x04 \x01(\r\x12\x0e\n\x06passes\x18\x05 \x01(\r\x12\x16\n\x0erejected_ports\x18\x06 \x03(\r\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"N\n\rCheckedTunnel\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05ports\x18\x02 \x03(\r\x12\x1d\n\x15handshake_age_seconds\x18\x03 \x01(\x01\"_\n\x0b\x43heckedPath\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x1a\n\x12round_trip_seconds\x18\x04 \x01(\x01\"@\n\x0b\x43heckedName\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x11\n\taddresses\x18\x02 \x03(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\x86\x03\n\rNetworkReport\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\"\n\x04ways\x18\x02 \x03(\x0b\x32\x14.flota.v1.CheckedWay\x12(\n\x07tunnels\x18\x03 \x03(\x0b\x32\x17.flota.v1.CheckedTunnel\x12$\n\x05paths\x18\x04 \x03(\x0b\x32\x15.flota.v1.CheckedPath\x12$\n\x05names\x18\x05 \x03(\x0b\x32\x15.flota.v1.CheckedName\x12\'\n\x03now\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1b\n\x13\x63lock_ahead_seconds\x18\x07 \x01(\x01\x12\r\n\x05\x65rror\x18\x08 \x01(\t\x12&\n\x06trials\x18< \x03(\x0b\x32\x16.flota.v1.CheckedTrial\x12$\n\x05ports\x18= \x03(\x0b\x32\x15.flota.v1.CheckedPort\x12\x0f\n\x07untried\x18> \x01(\t\x12\x16\n\x0e\x61\x64\x64ress_ranges\x18? \x03(\t2\x8a\x02\n\rNetworkChecks\x12V\n\rCheckNetworks\x12\x1e.flota.v1.CheckNetworksRequest\x1a\x17.flota.v1.NetworkReport\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x12P\n\tCheckNode\x12\x1a.flota.v1.CheckNodeRequest\x1a\x1b.flota.v1.CheckNodeResponse\"\n\x8a\xc9\x18\x06\n\x02\x02\x01\x10\x01\x12O\n\tHoldTrial\x12\x1a.flota.v1.HoldTrialRequest\x1a\x1b.flota.v1.HoldTrialResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15\x66lota/v1/checks.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x19\x66lota/v1/dispatcher.proto\x1a\x16\x66lota/v1/objects.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x8a\x01\n\x14\x43heckNetworksRequest\x12$\n\x05nodes\x18\x01 \x03(\x0b\x32\x15.flota.v1.CheckedNode\x12&\n\x06trials\x18< \x03(\x0b\x32\x16.flota.v1.CheckedTrial\x12$\n\x05ports\x18= \x03(\x0b\x32\x15.flota.v1.CheckedPort\"]\n\x10HoldTrialRequest\x12#\n\x08networks\x18\x01 \x03(\x0b\x32\x11.flota.v1.Network\x12$\n\x05peers\x18\x02 \x03(\x0b\x32\x15.flota.v1.NetworkPeer\";\n\tHeldTrial\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x0b\n\x03mtu\x18\x02 \x01(\r\x12\r\n\x05\x65rror\x18\x03 \x01(\t\":\n\x11HoldTrialResponse\x12%\n\x08networks\x18\x01 \x03(\x0b\x32\x13.flota.v1.HeldTrial\"\x83\x01\n\x0c\x43heckedTrial\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x11\n\tencrypted\x18\x02 \x01(\x08\x12\x0f\n\x07node_id\x18\x03 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x04 \x01(\t\x12\x0b\n\x03mtu\x18\x05 \x01(\r\x12\x0e\n\x06passes\x18\x06 \x01(\r\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"\xc0\x01\n\x0b\x43heckedPort\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0c\n\x04port\x18\x02 \x01(\r\x12\x0f\n\x07service\x18\x03 \x01(\t\x12,\n\x06\x61nswer\x18\x04 \x01(\x0e\x32\x1c.flota.v1.CheckedPort.Answer\x12\x0f\n\x07untried\x18\x05 \x01(\t\"B\n\x06\x41nswer\x12\x0f\n\x0b\x41NSWER_NONE\x10\x00\x12\x13\n\x0f\x41NSWER_ACCEPTED\x10\x01\x12\x12\n\x0e\x41NSWER_REFUSED\x10\x02\"\x12\n\x10\x43heckNodeRequest\"\x9e\x03\n\x11\x43heckNodeResponse\x12\x39\n\ncollisions\x18\x01 \x03(\x0b\x32%.flota.v1.CheckNodeResponse.Collision\x12(\n\x07reports\x18\x02 \x03(\x0b\x32\x17.flota.v1.NetworkReport\x12=\n\thostnames\x18\x03 \x03(\x0b\x32*.flota.v1.CheckNodeResponse.HostnamesEntry\x12\x1e\n\x16has_encrypted_networks\x18\x04 \x01(\x08\x12-\n\x04\x63uts\x18\x05 \x03(\x0b\x32\x1f.flota.v1.CheckNodeResponse.Cut\x1a>\n\tCollision\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x0e\n\x06remedy\x18\x02 \x01(\t\x12\x12\n\nis_movable\x18\x03 \x01(\x08\x1a\x30\n\x0eHostnamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a$\n\x03\x43ut\x12\r\n\x05\x63\x61use\x18\x01 \x01(\t\x12\x0e\n\x06remedy\x18\x02 \x01(\t\"*\n\x0b\x43heckedNode\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\"\x8e\x01\n\nCheckedWay\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x1a\n\x12round_trip_seconds\x18\x03 \x01(\x01\x12\x0b\n\x03mtu\x18\x04 \x01(\r\x12\x0e\n\x06passes\x18\x05 \x01(\r\x12\x16\n\x0erejected_ports\x18\x06 \x03(\r\x12\r\n\x05\x65rror\x18\x07 \x01(\t\"N\n\rCheckedTunnel\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\t\x12\r\n\x05ports\x18\x02 \x03(\r\x12\x1d\n\x15handshake_age_seconds\x18\x03 \x01(\x01\"p\n\x0b\x43heckedPath\x12\x12\n\nnetwork_id\x18\x01 \x01(\t\x12\x0f\n\x07node_id\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x1a\n\x12round_trip_seconds\x18\x04 \x01(\x01\x12\x0f\n\x07task_id\x18< \x01(\t\"@\n\x0b\x43heckedName\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12\x11\n\taddresses\x18\x02 \x03(\t\x12\r\n\x05\x65rror\x18\x03 \x01(\t\"\x9e\x03\n\rNetworkReport\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\"\n\x04ways\x18\x02 \x03(\x0b\x32\x14.flota.v1.CheckedWay\x12(\n\x07tunnels\x18\x03 \x03(\x0b\x32\x17.flota.v1.CheckedTunnel\x12$\n\x05paths\x18\x04 \x03(\x0b\x32\x15.flota.v1.CheckedPath\x12$\n\x05names\x18\x05 \x03(\x0b\x32\x15.flota.v1.CheckedName\x12\'\n\x03now\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1b\n\x13\x63lock_ahead_seconds\x18\x07 \x01(\x01\x12\r\n\x05\x65rror\x18\x08 \x01(\t\x12&\n\x06trials\x18< \x03(\x0b\x32\x16.flota.v1.CheckedTrial\x12$\n\x05ports\x18= \x03(\x0b\x32\x15.flota.v1.CheckedPort\x12\x0f\n\x07untried\x18> \x01(\t\x12\x16\n\x0e\x61\x64\x64ress_ranges\x18? \x03(\t\x12\x16\n\x0enodes_left_out\x18@ \x01(\r2\x8a\x02\n\rNetworkChecks\x12V\n\rCheckNetworks\x12\x1e.flota.v1.CheckNetworksRequest\x1a\x17.flota.v1.NetworkReport\"\n\x8a\xc9\x18\x06\n\x02\x04\x01\x10\x01\x30\x01\x12P\n\tCheckNode\x12\x1a.flota.v1.CheckNodeRequest\x1a\x1b.flota.v1.CheckNodeResponse\"\n\x8a\xc9\x18\x06\n\x02\x02\x01\x10\x01\x12O\n\tHoldTrial\x12\x1a.flota.v1.HoldTrialRequest\x1a\x1b.flota.v1.HoldTrialResponse\"\x07\x8a\xc9\x18\x03\n\x01\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -54,29 +54,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHECKEDTRIAL']._serialized_start=498
   _globals['_CHECKEDTRIAL']._serialized_end=629
   _globals['_CHECKEDPORT']._serialized_start=632
-  _globals['_CHECKEDPORT']._serialized_end=807
-  _globals['_CHECKEDPORT_ANSWER']._serialized_start=741
-  _globals['_CHECKEDPORT_ANSWER']._serialized_end=807
-  _globals['_CHECKNODEREQUEST']._serialized_start=809
-  _globals['_CHECKNODEREQUEST']._serialized_end=827
-  _globals['_CHECKNODERESPONSE']._serialized_start=830
-  _globals['_CHECKNODERESPONSE']._serialized_end=1159
-  _globals['_CHECKNODERESPONSE_COLLISION']._serialized_start=1047
-  _globals['_CHECKNODERESPONSE_COLLISION']._serialized_end=1109
-  _globals['_CHECKNODERESPONSE_HOSTNAMESENTRY']._serialized_start=1111
-  _globals['_CHECKNODERESPONSE_HOSTNAMESENTRY']._serialized_end=1159
-  _globals['_CHECKEDNODE']._serialized_start=1161
-  _globals['_CHECKEDNODE']._serialized_end=1203
-  _globals['_CHECKEDWAY']._serialized_start=1206
-  _globals['_CHECKEDWAY']._serialized_end=1348
-  _globals['_CHECKEDTUNNEL']._serialized_start=1350
-  _globals['_CHECKEDTUNNEL']._serialized_end=1428
-  _globals['_CHECKEDPATH']._serialized_start=1430
-  _globals['_CHECKEDPATH']._serialized_end=1525
-  _globals['_CHECKEDNAME']._serialized_start=1527
-  _globals['_CHECKEDNAME']._serialized_end=1591
-  _globals['_NETWORKREPORT']._serialized_start=1594
-  _globals['_NETWORKREPORT']._serialized_end=1984
-  _globals['_NETWORKCHECKS']._serialized_start=1987
-  _globals['_NETWORKCHECKS']._serialized_end=2253
+  _globals['_CHECKEDPORT']._serialized_end=824
+  _globals['_CHECKEDPORT_ANSWER']._serialized_start=758
+  _globals['_CHECKEDPORT_ANSWER']._serialized_end=824
+  _globals['_CHECKNODEREQUEST']._serialized_start=826
+  _globals['_CHECKNODEREQUEST']._serialized_end=844
+  _globals['_CHECKNODERESPONSE']._serialized_start=847
+  _globals['_CHECKNODERESPONSE']._serialized_end=1261
+  _globals['_CHECKNODERESPONSE_COLLISION']._serialized_start=1111
+  _globals['_CHECKNODERESPONSE_COLLISION']._serialized_end=1173
+  _globals['_CHECKNODERESPONSE_HOSTNAMESENTRY']._serialized_start=1175
+  _globals['_CHECKNODERESPONSE_HOSTNAMESENTRY']._serialized_end=1223
+  _globals['_CHECKNODERESPONSE_CUT']._serialized_start=1225
+  _globals['_CHECKNODERESPONSE_CUT']._serialized_end=1261
+  _globals['_CHECKEDNODE']._serialized_start=1263
+  _globals['_CHECKEDNODE']._serialized_end=1305
+  _globals['_CHECKEDWAY']._serialized_start=1308
+  _globals['_CHECKEDWAY']._serialized_end=1450
+  _globals['_CHECKEDTUNNEL']._serialized_start=1452
+  _globals['_CHECKEDTUNNEL']._serialized_end=1530
+  _globals['_CHECKEDPATH']._serialized_start=1532
+  _globals['_CHECKEDPATH']._serialized_end=1644
+  _globals['_CHECKEDNAME']._serialized_start=1646
+  _globals['_CHECKEDNAME']._serialized_end=1710
+  _globals['_NETWORKREPORT']._serialized_start=1713
+  _globals['_NETWORKREPORT']._serialized_end=2127
+  _globals['_NETWORKCHECKS']._serialized_start=2130
+  _globals['_NETWORKCHECKS']._serialized_end=2396
 # @@protoc_insertion_point(module_scope)

@@ -175,7 +175,7 @@ Global___CheckedTrial: _TypeAlias = CheckedTrial  # noqa: Y015
 
 @_typing.final
 class CheckedPort(_message.Message):
-    """CheckedPort is a published TCP port of another node. The handshake is not completed, so no program sees it."""
+    """CheckedPort is a published port of a node. TCP's handshake is not completed, so no program sees it."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -198,11 +198,14 @@ class CheckedPort(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     SERVICE_FIELD_NUMBER: _builtins.int
     ANSWER_FIELD_NUMBER: _builtins.int
+    UNTRIED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     port: _builtins.int
     service: _builtins.str
     """Its name."""
     answer: Global___CheckedPort.Answer.ValueType
+    untried: _builtins.str
+    """Why no node tries it; empty = one does. The leader fills it in."""
     def __init__(
         self,
         *,
@@ -210,10 +213,11 @@ class CheckedPort(_message.Message):
         port: _builtins.int = ...,
         service: _builtins.str = ...,
         answer: Global___CheckedPort.Answer.ValueType = ...,
+        untried: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "node_id", b"node_id", "port", b"port", "service", b"service"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "node_id", b"node_id", "port", b"port", "service", b"service", "untried", b"untried"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -286,10 +290,33 @@ class CheckNodeResponse(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Cut(_message.Message):
+        """It lacks required tunnels, or another node does."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        CAUSE_FIELD_NUMBER: _builtins.int
+        REMEDY_FIELD_NUMBER: _builtins.int
+        cause: _builtins.str
+        remedy: _builtins.str
+        def __init__(
+            self,
+            *,
+            cause: _builtins.str = ...,
+            remedy: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "remedy", b"remedy"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     COLLISIONS_FIELD_NUMBER: _builtins.int
     REPORTS_FIELD_NUMBER: _builtins.int
     HOSTNAMES_FIELD_NUMBER: _builtins.int
     HAS_ENCRYPTED_NETWORKS_FIELD_NUMBER: _builtins.int
+    CUTS_FIELD_NUMBER: _builtins.int
     has_encrypted_networks: _builtins.bool
     @_builtins.property
     def collisions(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckNodeResponse.Collision]: ...
@@ -301,6 +328,8 @@ class CheckNodeResponse(_message.Message):
     def hostnames(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Of those nodes, by id."""
 
+    @_builtins.property
+    def cuts(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckNodeResponse.Cut]: ...
     def __init__(
         self,
         *,
@@ -308,10 +337,11 @@ class CheckNodeResponse(_message.Message):
         reports: _abc.Iterable[Global___NetworkReport] | None = ...,
         hostnames: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         has_encrypted_networks: _builtins.bool = ...,
+        cuts: _abc.Iterable[Global___CheckNodeResponse.Cut] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collisions", b"collisions", "has_encrypted_networks", b"has_encrypted_networks", "hostnames", b"hostnames", "reports", b"reports"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collisions", b"collisions", "cuts", b"cuts", "has_encrypted_networks", b"has_encrypted_networks", "hostnames", b"hostnames", "reports", b"reports"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -428,12 +458,15 @@ class CheckedPath(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     ROUND_TRIP_SECONDS_FIELD_NUMBER: _builtins.int
+    TASK_ID_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     node_id: _builtins.str
     address: _builtins.str
     """The other task's."""
     round_trip_seconds: _builtins.float
     """Until it answered; 0 = it did not."""
+    task_id: _builtins.str
+    """The task of this node that asked."""
     def __init__(
         self,
         *,
@@ -441,10 +474,11 @@ class CheckedPath(_message.Message):
         node_id: _builtins.str = ...,
         address: _builtins.str = ...,
         round_trip_seconds: _builtins.float = ...,
+        task_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "network_id", b"network_id", "node_id", b"node_id", "round_trip_seconds", b"round_trip_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "network_id", b"network_id", "node_id", b"node_id", "round_trip_seconds", b"round_trip_seconds", "task_id", b"task_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -499,6 +533,7 @@ class NetworkReport(_message.Message):
     PORTS_FIELD_NUMBER: _builtins.int
     UNTRIED_FIELD_NUMBER: _builtins.int
     ADDRESS_RANGES_FIELD_NUMBER: _builtins.int
+    NODES_LEFT_OUT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     clock_ahead_seconds: _builtins.float
     """How far that is ahead of the leader's clock, in seconds; the leader fills it in."""
@@ -506,6 +541,8 @@ class NetworkReport(_message.Message):
     """Why the node could not be asked; empty = it answered. The leader fills it in."""
     untried: _builtins.str
     """Why the node was on no trial network (an older worker, say); empty = it was, or is alone. The leader fills it in."""
+    nodes_left_out: _builtins.int
+    """Nodes that are not DOWN and were not on its trial networks, which are for so many only. The leader fills it in."""
     @_builtins.property
     def ways(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckedWay]: ...
     @_builtins.property
@@ -541,10 +578,11 @@ class NetworkReport(_message.Message):
         ports: _abc.Iterable[Global___CheckedPort] | None = ...,
         untried: _builtins.str = ...,
         address_ranges: _abc.Iterable[_builtins.str] | None = ...,
+        nodes_left_out: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["now", b"now"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "clock_ahead_seconds", b"clock_ahead_seconds", "error", b"error", "names", b"names", "node_id", b"node_id", "now", b"now", "paths", b"paths", "ports", b"ports", "trials", b"trials", "tunnels", b"tunnels", "untried", b"untried", "ways", b"ways"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "clock_ahead_seconds", b"clock_ahead_seconds", "error", b"error", "names", b"names", "node_id", b"node_id", "nodes_left_out", b"nodes_left_out", "now", b"now", "paths", b"paths", "ports", b"ports", "trials", b"trials", "tunnels", b"tunnels", "untried", b"untried", "ways", b"ways"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,8 @@ SHOWN = frozenset({CERTIFICATE, CHALLENGE, USERS, PAGE})
 USUAL_PORT = 80
 # Where the front door listens.
 PORTS = (80, 443)
+# In the place of a service's name, for these ports.
+THE_DOOR = "the front door"
 # Bytes. HAProxy keeps a page, and a message's headers, in one buffer, of which each connection has its own.
 LARGEST_PAGE, MOST_HEADER_BYTES = 60 << 10, 16 << 10
 # How many entries of X-Forwarded-For an allow list can look at, and how many matches of an expression are replaced.

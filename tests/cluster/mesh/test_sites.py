@@ -17,11 +17,12 @@ pytestmark = pytest.mark.xdist_group("sites")
 SERVER = ("busybox:latest", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
 # Of the networks plain and secret.
 MTUS = (1370, 1290)
+# Not doctor's probes of the port, which have one byte.
 WATCH = """table bridge watch {
     counter clear {}
     chain forward {
         type filter hook forward priority 0;
-        udp dport 4789 counter name clear
+        udp dport 4789 udp length > 9 counter name clear
     }
 }"""
 

@@ -3,6 +3,7 @@
 import pytest
 
 from flota.cli.doctor import addresses, managers, network, subnets, swarm, trials
+from flota.cli.doctor.report import report as print_report
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, CheckedWay, NetworkReport
 from flota.v1.objects_pb2 import Cluster, ManagerStatus, Network, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
@@ -60,6 +61,30 @@ def test_ports() -> None:
     assert tried(CheckedPort.ANSWER_NONE) == [("failure", "port 8080 of web on w1 does not answer m1")]
     assert tried(CheckedPort.ANSWER_REFUSED) == [("warning", "port 8080 of web refuses connections on w1")]
     assert [verdict for verdict, _ in tried(CheckedPort.ANSWER_ACCEPTED)] == ["ok"]
+
+
+@pytest.mark.parametrize(
+    ("told", "line"),
+    [
+        ({"ports": [CheckedPort(node_id="b", port=53, service="dns", untried="UDP")]}, "53 of dns (UDP)"),
+        ({"ports": [CheckedPort(node_id="a", answer=CheckedPort.ANSWER_ACCEPTED)]}, "those of m1 from another machine"),
+        ({"nodes_left_out": 30}, "networks between a node and up to 30 of the others"),
+    ],
+)
+def test_what_was_not_tried_is_not_called_well(told, line, capsys) -> None:
+    reports = [NetworkReport(node_id="a", **told)]
+    print_report([*trials.ports(reports, NAMES), *trials.trials(reports, NAMES, False)], None)
+    first, *_, last = capsys.readouterr().out.splitlines()
+    assert (first[0], first.partition("not tried: ")[2]) == ("?", line)
+    assert last == "No fault found, but not everything was tried."
+
+
+@pytest.mark.parametrize(("round_trip", "is_named"), [(0.0, True), (0.001, False)])
+def test_a_moved_worker_of_an_earlier_release(round_trip, is_named) -> None:
+    moved = node("b", "10.0.0.9")
+    moved.description.data_path_address = "10.0.0.2"
+    reports = [NetworkReport(node_id="a", ways=[CheckedWay(node_id="b", round_trip_seconds=round_trip)])]
+    assert any(addresses.moved_without_word([moved], reports)) == is_named
 
 
 def test_subnets_before_and_after_renumbering() -> None:

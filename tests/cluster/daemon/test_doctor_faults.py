@@ -1,0 +1,154 @@
+"""While a fault lasts, `doctor` fails and names cause and remedy; without one it does not fail."""
+
+import re
+import shutil
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab, LabNode
+from tests.cluster.daemon.test_new_addresses import answers, renumber, serve
+from tests.cluster.mesh.test_site_faults import faults, go_back, on_the_wire
+from tests.cluster.mesh.test_sites import SERVER
+from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
+
+pytestmark = pytest.mark.soak
+MakeLab = Callable[..., Lab]
+
+
+def names(node: LabNode, cause: str, remedy: str) -> None:
+    """Doctor never passes, and comes to have a failure with both."""
+
+    def check() -> bool:
+        print(said := faults(node, "doctor"))
+        assert said, f"doctor on {node.name} finds no fault"
+        return bool(re.search(f"{cause}.* → .*{remedy}", said))
+
+    wait_until(check, f"doctor on {node.name} names it")
+
+
+def block(node: LabNode, rule: str) -> None:
+    chain = "add chain inet wall in { type filter hook prerouting priority -300; }"
+    node.exec(["nft", f"add table inet wall; {chain}; add rule inet wall in {rule} drop"])
+
+
+def unblock(node: LabNode) -> None:
+    node.exec(["nft", "delete table inet wall"])
+
+
+def test_the_only_manager_is_dead(make_lab: MakeLab) -> None:
+    lab = make_lab(1, 1)
+    lab.kill("m1")
+    names(lab.nodes["w1"], "2377 cannot be reached", "does it run")
+    names(lab.nodes["w1"], "no session with a manager", "--force-new-cluster")
+
+
+def test_two_of_three_managers_are_dead(make_lab: MakeLab) -> None:
+    lab = make_lab(3, 0)
+    lab.kill("m2")
+    lab.kill("m3")
+    names(lab.nodes["m1"], "quorum", "start the managers that are down")
+
+
+def test_a_manager_from_a_snapshot_fails_until_it_has_caught_up(make_lab: MakeLab, tmp_path: Path) -> None:
+    lab = make_lab(3, 0)
+    m1, m2, m3 = lab.nodes.values()
+    raft = m3.disk / "flota/raft"
+    shutil.copytree(raft, tmp_path / "raft")
+    m1.exec(["flota", "config", "create", "lost", "-"], input="1")
+    wait_until(lambda: "lost" in m3.flota("--consistency", "stale", "config", "ls"), "m3 has the config")
+    lab.kill("m3")
+    shutil.rmtree(raft)
+    shutil.copytree(tmp_path / "raft", raft)
+    block(m1, f"ip daddr {m1.address} ip saddr {m3.address} tcp sport 2377")
+    block(m2, f"ip daddr {m2.address} ip saddr {m3.address} tcp sport 2377")
+    lab.start("m3")
+    names(m1, "m3 stores nothing", "2377/tcp")
+    unblock(m1)
+    unblock(m2)
+    wait_until(lambda: not faults(m1, "doctor"), "all is well")
+    assert "lost" in m3.flota("--consistency", "stale", "config", "ls")
+
+
+def test_a_daemon_that_is_slow_to_start(make_lab: MakeLab, tmp_path: Path) -> None:
+    lab = make_lab(1, 1)
+    m1, w1 = lab.nodes.values()
+    python, started, gate = tmp_path / "bin/python", tmp_path / "started", tmp_path / "gate"
+    python.parent.mkdir()
+    m1.exec(["mkfifo", str(gate)])
+    hold = f'case "$*" in *--state-dir*) touch {started}; cat {gate} ;; esac'
+    python.write_text(f'#!/bin/sh\n{hold}\nexec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    (tmp_path / "bin/flota").symlink_to(Path(sys.prefix) / "bin/flota")
+    with ThreadPoolExecutor() as pool:
+        upgrading = pool.submit(lab.upgrade, "w1", tmp_path)
+        wait_until(started.exists, "the daemon is held")
+        try:
+            names(w1, "daemon", "systemctl start flota")
+            names(m1, "w1", "flota node ls")
+        finally:
+            gate.write_text("")
+        upgrading.result()
+    wait_until(lambda: not faults(m1, "doctor"), "all is well")
+
+
+def test_nodes_behind_a_nat_whose_firewall_drops_the_tunnels(make_lab: MakeLab) -> None:
+    lab = make_lab(1, 1, swarm=False, sites=["nat=m1", "nat=w1"])
+    m1, w1 = lab.nodes.values()
+    block(w1, "udp dport 51822")
+    m1.flota("swarm", "init", "--advertise-addr", m1.address)
+    token = m1.flota("swarm", "join-token", "-q", "worker").strip()
+    w1.flota("swarm", "join", "--advertise-addr", w1.address, "--token", token, m1.address)
+    serve(m1, w1)
+    for node in (m1, w1):
+        names(node, "nothing passes the tunnel", "let UDP 51822 through")
+    unblock(w1)
+    wait_until(lambda: answers(m1, m1.local_address) and not faults(m1, "doctor"), "all is well")
+
+
+def test_a_worker_of_an_earlier_release_gets_a_new_address(make_lab: MakeLab, tmp_path: Path) -> None:
+    lab = make_lab(1, 1)
+    m1, w1 = lab.nodes.values()
+    go_back(lab, "w1", tmp_path)
+    serve(m1, w1)
+    new = renumber(w1)
+    names(m1, f"w1 advertises {w1.address}, .* see it at {new}", "upgrade flota there")
+    lab.upgrade("w1", Path(sys.prefix))
+    wait_until(lambda: answers(m1, m1.address) and not faults(m1, "doctor"), "all is well")
+
+
+@pytest.mark.needs("haproxy")
+def test_the_front_door_is_tried_and_udp_is_said_not_to_be(make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", str(Path(TOOLS["haproxy"]).parent), prepend=":")
+    m1, w1 = make_lab(1, 1, forked=False).nodes.values()
+    m1.flota("service", "create", "-q", "--name", "web", "--route", "shop.example.com", *SERVER)
+    assert m1.flota("network", "doctor").endswith("All is well.\n")
+    block(w1, "tcp dport 443")
+    for node in (m1, w1):
+        names(node, "port 443 of the front door on w1 does not answer m1", "let TCP 443 through")
+    unblock(w1)
+    m1.flota("service", "update", "-q", "--publish-add", "5353:53/udp", "web")
+    assert m1.flota("network", "doctor").endswith("No fault found, but not everything was tried.\n")
+    assert "not tried: 5353 of web (UDP)" in w1.flota("doctor")
+
+
+def test_lost_handshakes_are_no_fault(make_lab: MakeLab) -> None:
+    lab = make_lab(1, 1)
+    # The first two responses: as when both ends begin at once, twice.
+    lose = "udp dport 51820-51821 @th,64,8 2 numgen inc mod 1000 < 2 drop"
+    on_the_wire(lab, f"table bridge lossy {{ chain forward {{ type filter hook forward priority 0; {lose}; }}; }}")
+    said = lab.nodes["m1"].flota("network", "doctor")
+    assert said.endswith("All is well.\n"), said
+
+
+def test_tasks_that_come_and_go_are_no_fault(make_lab: MakeLab) -> None:
+    m1, _ = make_lab(1, 1).nodes.values()
+    quick = ("--stop-signal", "KILL", "--update-monitor", "0s", "--update-order", "start-first")
+    m1.flota("service", "create", "-q", "--name", "web", "--replicas", "2", "-p", "8080:80", *quick, *SERVER)
+    for _ in range(12):
+        m1.flota("service", "update", "-d", "--force", "web")
+        assert not faults(m1, "network", "doctor")

@@ -1,0 +1,171 @@
+"""Swarms in several places when something is missing, blocked, rebooted or turned on late."""
+
+import json
+import re
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from flota.lab import Lab, LabNode, machine, wire
+from tests.cluster.mesh.test_sites import SERVER, WATCH
+from tests.cluster.swarm import Swarm
+from tests.cluster.waiting import wait_until
+from tests.released import disks
+
+pytestmark = pytest.mark.soak
+MakeLab = Callable[..., Lab]
+
+
+def on_the_wire(lab: Lab, *command: str, input: str | None = None) -> str:
+    return wire.inside(machine.find(lab.name)["switch"], ["nft", *command], input)
+
+
+def packets_in_the_clear(lab: Lab) -> int:
+    """Since it was last asked."""
+    counted = re.search(r"packets (\d+)", on_the_wire(lab, "reset", "counter", "bridge", "watch", "clear"))
+    assert counted is not None
+    return int(counted[1])
+
+
+def serve_everywhere(lab: Lab) -> None:
+    lab.nodes["m1"].flota("service", "create", "-q", "--name", "web", "--mode", "global", "-p", "8080:80", *SERVER)
+
+
+def go_back(lab: Lab, node: str, directory: Path) -> Path:
+    """Have a node run the second release, with the lab's image; gives its environment."""
+    earlier, image = disks.release(directory, disks.SECOND), str(directory / "busybox.tar")
+    lab.nodes["m1"].flota("image", "save", "-o", image, "busybox:latest")
+    lab.upgrade(node, earlier)
+    lab.nodes[node].flota("image", "load", "-i", image)
+    return earlier
+
+
+def unanswered(swarm: Swarm) -> set[tuple[str, str]]:
+    """The nodes from and to whose task of web a ping is lost."""
+    names = {node.id: name for name, node in swarm.nodes().items()}
+    tasks = {names[task.node_id]: task for task in swarm.tasks("web") if task.status.state == task.desired_state}
+    assert tasks.keys() == swarm.lab.nodes.keys()
+    lost = set()
+    for here, task in tasks.items():
+        pings = [
+            f"busybox ping -q -c 1 -W 2 {address} >/dev/null || echo {there} &"
+            for there, other in tasks.items()
+            for address in [max(one.addresses[0] for one in other.networks).partition("/")[0]]
+        ]
+        inside = ["nsenter", f"--net=/run/flota/netns/{task.id}", "sh", "-c", " ".join([*pings, "wait"])]
+        lost |= {(here, there) for there in swarm.lab.nodes[here].exec(inside).stdout.split()}
+    return lost
+
+
+def faults(node: LabNode, *command: str) -> str:
+    rows = json.loads(node.flota(*command, "--format", "json", check=False))
+    return "\n".join(f"{row['what']} → {row['advice']}" for row in rows if row["verdict"] == "failure")
+
+
+def test_a_node_without_wireguard_sends_nothing_in_the_clear_and_all_say_why(make_lab: MakeLab) -> None:
+    lab = make_lab(1, 2, sites=["public=m1,w1,w2"])
+    m1, w2 = lab.nodes["m1"], lab.nodes["w2"]
+    on_the_wire(lab, "-f", "-", input=WATCH)
+    serve_everywhere(lab)
+    w2.exec(["sh", "-c", "mount --bind /dev/null $(command -v wg)"])
+    lab.upgrade("w2", Path(sys.prefix))
+    with Swarm(lab) as swarm:
+        apart = {("w2", "m1"), ("w2", "w1"), ("m1", "w2"), ("w1", "w2")}
+        wait_until(lambda: unanswered(swarm) == apart, "only w2 is cut off, and its task runs on")
+        for name in ("m1", "w2"):
+            fetch = f"busybox timeout 5 busybox wget -q -O /dev/null http://{lab.nodes[name].address}:8080/busybox"
+            lab.nodes[name].exec(["sh", "-ec", f"for n in 1 2 3 4; do {fetch}; done"])
+
+        w2.flota("swarm", "leave")
+        token = m1.flota("swarm", "join-token", "-q", "worker").strip()
+        cause = "w2 has no WireGuard, and tunnels are required"
+        assert cause in w2.exec(["flota", "swarm", "join", "--token", token, m1.address]).stderr
+        assert cause in m1.exec(["flota", "node", "ls"]).stderr
+        wait_until(lambda: "lacks the required tunnels" in m1.flota("service", "ps", "--no-trunc", "web"), "why")
+        for node in lab.nodes.values():
+            assert re.search(f"{cause}.*install wireguard-tools", faults(node, "doctor")), node.name
+        assert packets_in_the_clear(lab) == 0
+
+        m1.flota("swarm", "update", "--node-tunnels", "optional")
+        wait_until(lambda: swarm.running("web").total() == 3, "w2 takes its task")
+
+
+def test_a_worker_of_an_earlier_release_is_kept_out_of_the_clear_until_it_is_upgraded(
+    make_lab: MakeLab, tmp_path: Path
+) -> None:
+    lab = make_lab(1, 1, sites=["public=m1,w1"])
+    m1 = lab.nodes["m1"]
+    on_the_wire(lab, "-f", "-", input=WATCH)
+    m1.flota("swarm", "update", "--node-tunnels", "off")
+    earlier = go_back(lab, "w1", tmp_path)
+    serve_everywhere(lab)
+    with Swarm(lab) as swarm:
+        tasks = {task.id for task in swarm.tasks("web")}
+        wait_until(lambda: not unanswered(swarm), "plain VXLAN passes")
+        turn_on = ["flota", "swarm", "update", "--node-tunnels", "required"]
+        assert "run an earlier release: w1" in m1.exec(turn_on, check=False).stderr
+
+        lab.upgrade("w1", Path(sys.prefix))
+        wait_until(lambda: swarm.nodes()["w1"].description.reach.HasField("key"), "w1 has a key")
+        for policy in ("optional", "required"):
+            m1.flota("swarm", "update", "--node-tunnels", policy)
+            wait_until(lambda: not unanswered(swarm), f"{policy} tunnels pass")
+        assert not faults(m1, "network", "doctor")
+        assert packets_in_the_clear(lab) > 0
+
+        lab.upgrade("w1", earlier)
+        wait_until(lambda: len(unanswered(swarm)) == 2, "w1 is cut off")
+        packets_in_the_clear(lab)
+        assert len(unanswered(swarm)) == 2
+        assert "w1 runs a flota without tunnels" in faults(m1, "doctor")
+        assert packets_in_the_clear(lab) == 0
+        assert {task.id for task in swarm.tasks("web")} == tasks
+
+
+@pytest.mark.parametrize("policy", ["optional", "required"])
+def test_a_tunnel_that_is_blocked_one_way_is_given_up_before_its_session_ends(make_lab: MakeLab, policy: str) -> None:
+    lab = make_lab(1, 2, sites=["public=m1,w1,w2"])
+    m1, w1, w2 = lab.nodes.values()
+    m1.flota("swarm", "update", "--node-tunnels", policy)
+    serve_everywhere(lab)
+    with Swarm(lab) as swarm:
+        wait_until(lambda: not unanswered(swarm) and not faults(m1, "network", "doctor"), "the tunnels pass")
+        wall = "add table inet wall; add chain inet wall in { type filter hook input priority 0; }"
+        w2.exec(["nft", f"{wall}; add rule inet wall in ip saddr {w1.address} udp dport 51822 drop"])
+        assert unanswered(swarm) == {("w1", "w2"), ("w2", "w1")}
+        # A session lasts for 180 s.
+        wait_until(lambda: not unanswered(swarm), "another way", limit=90)
+        assert f"let UDP 51822 through to {w2.address}" in faults(m1, "network", "doctor")
+        w2.exec(["nft", "delete table inet wall"])
+        wait_until(lambda: not faults(m1, "network", "doctor") and not unanswered(swarm), "the tunnel again")
+
+
+def test_a_home_reboots_and_a_volume_moves_through_every_site(make_lab: MakeLab) -> None:
+    lab = make_lab(1, 3, sites=["nat=w1", "home=w2,w3"])
+    m1 = lab.nodes["m1"]
+    serve_everywhere(lab)
+    with Swarm(lab) as swarm:
+        wait_until(lambda: not unanswered(swarm), "every task reaches every other")
+        before = {task.id for task in swarm.tasks("web")}
+        lab.kill("w2")
+        lab.start("w2")
+        wait_until(
+            lambda: any(t.id not in before and t.status.state == t.desired_state for t in swarm.tasks("web")),
+            "a new task",
+        )
+        wait_until(lambda: not unanswered(swarm), "every task reaches every other again")
+
+        m1.flota(
+            *("service", "create", "-q", "--name", "db", "--constraint", "node.hostname==m1", "--init"),
+            *("--hostname", "{{.Node.Hostname}}", "--mount", "source=data,target=/data", "busybox:latest"),
+            *("busybox", "sh", "-c", "busybox hostname >>/data/was; exec busybox sleep 1000"),
+        )
+        m1.flota("service", "update", "-q", "--constraint-rm", "node.hostname==m1", "db")
+        for target in ("w1", "w2", "w1", "m1"):
+            m1.flota("volume", "move", "data", target)
+            wait_until(lambda target=target: swarm.running("db") == {target: 1}, f"db runs on {target}")
+        was = ["w1", "w2", "w1", "m1"]
+        wait_until(lambda: m1.flota("exec", "db", "busybox", "cat", "/data/was").split()[-4:] == was, "all its data")
+        assert not faults(m1, "network", "doctor")
