@@ -50,6 +50,7 @@ from flota.overlay.wireguard.encryption import Encryption
 from flota.overlay.wireguard.keys import LIFE, SETTLE
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.host_lines import name_node
+from flota.v1.node_reach import is_lookalike
 from flota.v1.objects_pb2 import Network as NetworkObject
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NetworkAttachment
@@ -173,6 +174,7 @@ class Network:
         is_first = complete and not self._model.complete
         changes = list(changes)
         touched = self._model.apply(changes, complete)
+        self._note_lookalikes(changes, complete)
         if self._model.apply_nodes(changes, complete) or is_first:
             self.wan.follow(self._node_id)
         if is_first:
@@ -180,6 +182,13 @@ class Network:
             touched |= self._wanted.in_use()
         if touched:
             self._reconciler.touch(touched)
+
+    def _note_lookalikes(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
+        found = frozenset(one.peer.vtep for one in changes if is_lookalike(one.peer.node_id, one.peer.vtep))
+        if complete:
+            self._underlay.lookalikes = found
+        elif found and self._underlay.lookalikes is not None:
+            self._underlay.lookalikes |= found
 
     async def forward_ports(self, ports: Iterable[int]) -> IngressNamespace | None:
         """Forward these TCP ports of the node into the ingress network's own namespace, where a program will listen.

@@ -33,6 +33,7 @@ class NodeNamespace:
         self.firewall_exceptions = FirewallExceptions(lambda: underlay.port)
         # VXLAN identifiers of networks here, and the endpoints that may send frames for them.
         self._known: tuple[Set[int], Set[str]] = (frozenset(), frozenset())
+        self._lookalikes: Set[str] | None = None
         # Our rules as the kernel lists them.
         self._listing = ""
 
@@ -64,10 +65,11 @@ class NodeNamespace:
 
     def admit(self, identifiers: Set[int], peers: Set[str]) -> None:
         """Let frames for these networks in from these VXLAN endpoints only. Raises KernelRefused."""
-        if self._known != (identifiers, peers):
-            self._known = identifiers, peers
+        lookalikes = self._underlay.lookalikes
+        if (self._known, self._lookalikes) != ((identifiers, peers), lookalikes):
+            self._known, self._lookalikes = (identifiers, peers), lookalikes
             if self.is_ready:
-                libnftables.load(firewall.known_peers(*self._known))
+                libnftables.load(self._sets())
                 self._listing = _listed()
 
     def repair(self, node: RouteSocket, links: Mapping[str, Interface]) -> None:
@@ -95,8 +97,11 @@ class NodeNamespace:
 
     def _load(self) -> None:
         listening = "" if self._underlay.is_translated else self._underlay.address
-        libnftables.load(firewall.node_rules(self._underlay.port, listening) + firewall.known_peers(*self._known))
+        libnftables.load(firewall.node_rules(self._underlay.port, listening) + self._sets())
         self._listing = _listed()
+
+    def _sets(self) -> str:
+        return firewall.known_peers(*self._known) + firewall.lookalikes(self._lookalikes)
 
 
 def _listed() -> str:

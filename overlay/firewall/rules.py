@@ -37,7 +37,8 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
     the address at which the node serves the last two, if not at all of its addresses. What is meant for the tunnels
     never leaves by another way, and VXLAN with their addresses comes in by no other. VXLAN is masqueraded into them,
     which spoils its UDP checksum while the inner one is left to a device: the receiver clears it, as WireGuard vouches
-    for the packet. (IPv6 must have one: wan/links.py.)
+    for the packet. (IPv6 must have one: wan/links.py.) Some clouds give machines addresses in the tunnels' range: those
+    of other nodes are `lookalikes`, and this node's own is masqueraded like any other.
     """
     wan = f'"{WAN_PREFIX}*"'
     family = "ip6" if ":" in listening else "ip"
@@ -46,6 +47,7 @@ def node_rules(port: int = 4789, listening: str = "") -> str:
         if listening
         else ""
     )
+    from_lookalike = f"oifname {wan} ip saddr {listening} masquerade" if listening and family == "ip" else ""
     tunnelled = f"udp dport {{ {port}, {PORTS[0]}, {PORTS[1]} }}"
     return f"""
 table inet flota {{
@@ -56,6 +58,7 @@ table inet flota {{
     set identifiers {{ typeof @th,96,24; }}
     set peers {{ type ipv4_addr; }}
     set peers6 {{ type ipv6_addr; }}
+    set lookalikes {{ type ipv4_addr; }}
     chain input {{ type filter hook input priority filter; policy accept; }}
     chain from_wan {{ }}
     chain checksums {{ type filter hook prerouting priority raw; policy accept; }}
@@ -85,12 +88,12 @@ table inet flota {{
         iifname {wan} meta nfproto ipv4 udp dport {port} udp checksum set 0
     }}
     chain leaks {{
-        ip daddr {TUNNEL_RANGES[4]} {tunnelled} oifname != {wan} drop
+        ip daddr {TUNNEL_RANGES[4]} ip daddr != @lookalikes {tunnelled} oifname != {wan} drop
         ip6 daddr {TUNNEL_RANGES[6]} {tunnelled} oifname != {wan} drop
     }}
     chain input {{
         iifname {wan} goto from_wan
-        ip saddr {TUNNEL_RANGES[4]} udp dport {port} drop
+        ip saddr {TUNNEL_RANGES[4]} ip saddr != @lookalikes udp dport {port} drop
         ip6 saddr {TUNNEL_RANGES[6]} udp dport {port} drop
         meta nfproto ipv4 udp dport {port} @th,96,24 @identifiers ip saddr != @peers drop
         meta nfproto ipv6 udp dport {port} @th,96,24 @identifiers ip6 saddr != @peers6 drop
@@ -119,6 +122,7 @@ table inet flota {{
         oifname "fl-*" drop
     }}
     chain postrouting {{
+        {from_lookalike}
         oifname {wan} ip saddr != {{ {TUNNEL_RANGES[4]}, {PROBE_RANGE} }} masquerade
         ip saddr {{ 127.0.0.0/8, {UPLINK_RANGE} }} oifname "fl-*" masquerade
         ip saddr {UPLINK_RANGE} masquerade
@@ -140,6 +144,14 @@ def known_peers(identifiers: Iterable[int], peers: Iterable[str]) -> str:
     lines = [f"flush set inet flota {name}" for name in elements]
     lines += [f"add element inet flota {name} {{ {', '.join(row)} }}" for name, row in elements.items() if row]
     return "".join(f"{line}\n" for line in lines)
+
+
+def lookalikes(addresses: Iterable[str] | None) -> str:
+    """Let VXLAN pass to and from these real addresses in the tunnels' range. None leaves them as they are."""
+    if addresses is None:
+        return ""
+    row = ", ".join(sorted(addresses))
+    return "flush set inet flota lookalikes\n" + (f"add element inet flota lookalikes {{ {row} }}\n" if row else "")
 
 
 def without_maps(listing: str) -> str:

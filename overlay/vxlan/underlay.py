@@ -32,6 +32,8 @@ class Underlay:
     ways: Mapping[str, str] = field(default_factory=dict)
     wan_mtu: int = 0
     alias: str = ""
+    # Real addresses of other nodes that are in the range of those within tunnels; None until managers have told.
+    lookalikes: frozenset[str] | None = None
 
     @property
     def vtep(self) -> str:

@@ -10,19 +10,29 @@ import math
 import os
 import socket
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from flota.overlay.firewall.rules import WAN_PREFIX
 from flota.overlay.kernel import namespaces
-from flota.overlay.kernel.links import address_on, kind, link_mtu, link_removal, link_up, new_link, prefix_route
+from flota.overlay.kernel.links import (
+    STATIC_ROUTE,
+    address_on,
+    kind,
+    link_mtu,
+    link_removal,
+    link_up,
+    new_link,
+    prefix_route,
+    route_removal,
+)
 from flota.overlay.kernel.netlink import RouteSocket
 from flota.overlay.kernel.own_addresses import source_toward
 from flota.overlay.wan.links import Seen, Setting
 from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6, OwnKeys
 from flota.overlay.wireguard.programs import KERNEL, Programs, run, write_secret
-from flota.v1.node_reach import PROBE_RANGE, TUNNEL_PORT, TUNNEL_RANGES, probe_address_of, tunnel_address_of
+from flota.v1.node_reach import TUNNEL_PORT, probe_address_of, tunnel_address_of
 from flota.v1.types_pb2 import TunnelKey
 
 # Seconds; keeps a router's mapping open while no worker sends probes.
@@ -42,6 +52,8 @@ class WanDevice:
         self._programs = Programs(self._directory)
         # The device's index, with the node, IP version and MTU that it was set up for.
         self._made: tuple[int, str, int, int] | None = None
+        # Addresses that are routed into it.
+        self._routed: set[str] = set()
         try:
             self._keys = OwnKeys.read((self._directory / "key").read_text())
         except (FileNotFoundError, ValueError):
@@ -59,8 +71,11 @@ class WanDevice:
         """For other nodes."""
         return TunnelKey(public_key=self._keys.newest.public, generation=1, port=TUNNEL_PORT)
 
-    def require(self, node_id: str, version: int, mtu: int) -> bool:
-        """Have the device, with the node's addresses; restores what other programs took away. Whether it is new."""
+    def require(self, node_id: str, version: int, mtu: int, peer_ids: Iterable[str]) -> bool:
+        """Have the device, with the node's addresses and routes to its peers; restores what other programs took away.
+
+        Returns whether it is new.
+        """
         with RouteSocket() as node:
             if (index := node.link(self.name)) is None:
                 self._programs.end(self.name)
@@ -73,18 +88,24 @@ class WanDevice:
             if is_new := self._made != (index, node_id, version, mtu):
                 self._set_up(version)
                 node.send([link_mtu(index, max(mtu, SMALLEST_MTU_IPV6) if version == 6 else mtu)])
+                self._routed = _routed_into(node, index)
                 self._made = index, node_id, version, mtu
             node.send([link_up(index, self.name)])
             # The first address is the one that masquerading uses.
-            for prefix, own in (
-                (TUNNEL_RANGES[version], tunnel_address_of(node_id, version)),
-                (PROBE_RANGE, probe_address_of(node_id)),
-            ):
-                if not _is_own(own):
-                    node.send([address_on(index, f"{own}/{128 if ':' in own else 32}", self.name)])
-                node.send([prefix_route(index, prefix, own)])
+            own = _addresses(node_id, version)
+            node.send(address_on(index, _single(one), self.name) for one in own if not _is_own(one))
+            sources = {
+                to: source for peer in peer_ids for to, source in zip(_addresses(peer, version), own, strict=True)
+            }
+            self._route(node, index, sources)
         self._programs.enlarge_buffers()
         return is_new
+
+    def _route(self, node: RouteSocket, index: int, sources: Mapping[str, str]) -> None:
+        """A route to each address of `sources`, and to no other: the rest of their range may be a real network."""
+        node.send(route_removal(index, _single(one)) for one in self._routed - sources.keys())
+        self._routed = set(sources)
+        node.send(prefix_route(index, _single(to), own) for to, own in sources.items() if source_toward(to) != own)
 
     def _set_up(self, version: int) -> None:
         # A relay sends packets out of the device that they came in by.
@@ -145,6 +166,26 @@ def _words(setting: Setting) -> list[str]:
     endpoint = ["endpoint", setting.endpoint] if setting.endpoint else []
     allowed = ",".join(sorted(setting.allowed))
     return ["peer", _text(setting.key), *endpoint, "persistent-keepalive", str(_KEEPALIVE), "allowed-ips", allowed]
+
+
+def _addresses(node_id: str, version: int) -> tuple[str, str]:
+    return tunnel_address_of(node_id, version), probe_address_of(node_id)
+
+
+def _single(address: str) -> str:
+    return f"{address}/{128 if ':' in address else 32}"
+
+
+def _routed_into(node: RouteSocket, index: int) -> set[str]:
+    """What an earlier worker has routed into the device."""
+    return {
+        route.attributes["RTA_DST"]
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for route in node.routes(family)
+        if route.attributes.get("RTA_OIF") == index
+        and route.fields["proto"] == STATIC_ROUTE
+        and route.fields["dst_len"]
+    }
 
 
 def _is_own(address: str) -> bool:

@@ -145,7 +145,7 @@ class Wan:
             self.reach_changed()
 
     async def _tend(self, device: WanDevice, node_id: str, version: int) -> None:
-        if await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu):
+        if await self._kernel.call(device.require, node_id, version, self._underlay.wan_mtu, list(self._links.peers)):
             self._device_changed()
         seen = await self._kernel.call(device.peers)
         now = time.monotonic()

@@ -16,7 +16,8 @@ from flota.v1.types_pb2 import NodeTunnels
 WayTo = Callable[[str, str], str]
 # UDP, of the tunnels between nodes; the two ports below it are those of encrypted networks.
 TUNNEL_PORT = 51822
-# Nodes' addresses within these tunnels. Reserved (RFC 1112, section 4) and unique local: no real network has them.
+# Nodes' addresses within these tunnels. Reserved (RFC 1112, section 4) and unique local. Some clouds do use the
+# reserved range, so only the single addresses are routed into tunnels.
 TUNNEL_RANGES = {4: "240.0.0.0/6", 6: "fd7a:f109::/96"}
 # A second address of each node, which is never relayed.
 PROBE_RANGE = "244.0.0.0/6"
@@ -48,6 +49,11 @@ def is_tunnel_address(text: str) -> bool:
     """Whether it is a node's address within tunnels."""
     address = _parsed(text)
     return address is not None and _contains(TUNNEL_RANGES[address.version], address)
+
+
+def is_lookalike(node_id: str, address: str) -> bool:
+    """Whether a node's real IPv4 address is in the range of those within tunnels."""
+    return address.startswith("24") and is_tunnel_address(address) and address != tunnel_address_of(node_id)
 
 
 def tunnel_address_of(node_id: str, version: int = 4) -> str:

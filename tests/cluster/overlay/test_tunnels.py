@@ -32,8 +32,8 @@ def reach_of(node: Node, *managers: str) -> NodeReach:
     return NodeReach.FromString(bytes.fromhex(node.call("reach", managers=managers)["reach"]))
 
 
-def connect(machines: Machines, *, are_open: bool) -> None:
-    """A on the first node, B on the second; the third is the relay."""
+def connect(machines: Machines, *, are_open: bool) -> list[AssignmentChange]:
+    """A on the first node, B on the second; the third is the relay. Gives what they were told of each other."""
     here, there, relay = machines.nodes
     relay.crash()
     relay.start(linger=60)
@@ -57,6 +57,7 @@ def connect(machines: Machines, *, are_open: bool) -> None:
     for node, one in ((here, A), (there, B)):
         node.apply(*nodes, *map(update, (PLAIN, SECRET, *peers)), complete=True)
         node.attach(one)
+    return nodes
 
 
 def passes(node: Node, sender: Task, address: str, mtu: int) -> None:
