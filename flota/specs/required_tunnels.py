@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from flota.v1.node_reach import is_inside
+from flota.v1.node_addresses import node_address
+from flota.v1.node_reach import data_path_of, is_inside, is_private
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 
@@ -56,7 +57,14 @@ def standing_of(node: Node, policy: NodeTunnels.ValueType) -> Standing:
     """Only required tunnels keep nodes apart."""
     if policy != NodeTunnels.NODE_TUNNELS_REQUIRED:
         return Standing()
-    return Standing(node.description.reach.HasField("key"), is_inside(node))
+    has_key = node.description.reach.HasField("key")
+    return Standing(has_key, is_inside(node) or (not has_key and _is_all_private(node)))
+
+
+def _is_all_private(node: Node) -> bool:
+    """A proxy in front of the managers looks like a home router, but no packet of such a node crosses the Internet."""
+    addresses = (node_address(data_path_of(node)), node_address(node.status.address))
+    return all(one and is_private(one) for one in addresses)
 
 
 def are_apart(one: Node, other: Node, policy: NodeTunnels.ValueType) -> bool:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, LabNode, machine, wire
+from flota.v1.node_reach import TUNNEL_RANGES
 from tests.cluster.mesh.test_sites import SERVER, WATCH
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
@@ -140,6 +141,28 @@ def test_a_tunnel_that_is_blocked_one_way_is_given_up_before_its_session_ends(ma
         assert f"let UDP 51822 through to {w2.address}" in faults(m1, "network", "doctor")
         w2.exec(["nft", "delete table inet wall"])
         wait_until(lambda: not faults(m1, "network", "doctor") and not unanswered(swarm), "the tunnel again")
+
+
+def test_homes_get_another_relay_when_theirs_is_lost(make_lab: MakeLab) -> None:
+    lab = make_lab(3, 2, sites=["nat=m1", "home=w1", "home=w2"])
+    w1 = lab.nodes["w1"]
+    homes = ("--mode", "global", "--constraint", "node.role==worker")
+    lab.nodes["m1"].flota("service", "create", "-q", "--name", "web", *homes, *SERVER)
+    with Swarm(lab) as swarm:
+        at_home = swarm.nodes()["w1"].id
+        here, there = sorted(swarm.tasks("web"), key=lambda task: task.node_id != at_home)
+    address = there.networks[0].addresses[0].partition("/")[0]
+    ping = ["nsenter", f"--net=/run/flota/netns/{here.id}", "busybox", "ping", "-c", "1", "-W", "1", address]
+
+    def passes() -> bool:
+        return w1.exec(ping, check=False).returncode == 0
+
+    wait_until(passes, "one home reaches the other")
+    [relay] = [line for line in w1.exec(["wg", "show", "all", "dump"]).stdout.splitlines() if TUNNEL_RANGES[4] in line]
+    [name] = [node.name for node in lab.nodes.values() if f"{node.address}:" in relay]
+    lab.kill(name)
+    assert not passes()
+    wait_until(passes, "another relay")
 
 
 def test_a_home_reboots_and_a_volume_moves_through_every_site(make_lab: MakeLab) -> None:

@@ -40,6 +40,14 @@ def test_trials(trial, encrypts, verdict, advice) -> None:
     assert (found.verdict, found.advice[: len(advice)]) == (verdict, advice)
 
 
+def test_a_handshake_that_came_too_late_for_one_end_is_no_fault() -> None:
+    reports = [
+        NetworkReport(node_id=here, trials=[CheckedTrial(node_id=there, encrypted=True, mtu=1366, passes=passes)])
+        for here, there, passes in (("a", "b", 0), ("b", "a", 1366))
+    ]
+    assert [one.verdict for one in trials.trials(reports, NAMES, True)] == ["ok"]
+
+
 def test_a_node_that_was_not_tried_is_never_well() -> None:
     [found] = trials.trials([NetworkReport(node_id="b", untried="no such method")], NAMES, False)
     assert (found.verdict, found.area) == ("warning", "node w1")

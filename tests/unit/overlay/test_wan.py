@@ -240,6 +240,13 @@ def test_doctor_names_a_silent_tunnel_and_a_node_without_any():
     assert not list(node_tunnels([PUBLIC, *HOMES], NodeTunnels.NODE_TUNNELS_REQUIRED))
 
 
+@pytest.mark.parametrize(("seen", "is_cut_off"), [("10.9.0.200", False), ("198.51.100.1", True)])
+def test_a_private_network_needs_no_wireguard_even_behind_a_proxy(seen, is_cut_off):
+    without = node("w1", "10.0.0.2", seen)
+    without.description.reach.ClearField("key")
+    assert any(node_tunnels([node("m1", "10.0.0.1"), without], NodeTunnels.NODE_TUNNELS_REQUIRED)) == is_cut_off
+
+
 def test_doctor_says_how_to_turn_tunnels_on():
     [clear] = node_tunnels([PUBLIC, *CLOUD], NodeTunnels.NODE_TUNNELS_UNSPECIFIED)
     assert "--node-tunnels optional" in clear.advice
