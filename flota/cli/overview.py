@@ -54,7 +54,7 @@ async def overview(session: Session) -> dict[str, Any]:
         from flota.specs.constraints import node_fits
 
         doors = [node for node in nodes if node_fits(cluster.cluster.spec.front_door_constraints, node)]
-        findings += [*swarm.front_door(doors, routed), *await swarm.route_findings(session, nodes)]
+        findings += [*swarm.front_door(doors, routed), *await swarm.route_findings(session, cluster.cluster, nodes)]
     # How many managers a swarm has is its owner's choice, which `doctor` comments on; one that is missing is news.
     all_there = all(map(_is_reachable, managers))
     problems = [

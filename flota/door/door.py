@@ -237,7 +237,7 @@ class Door:
     async def _serve(self, state: State, place: IngressNamespace) -> None:
         """Run HAProxy for the state, without the known faults. Raises HAProxyError, OSError."""
         source = self._faults.without(state), place.versions
-        self._set_faults(self._faults.found)
+        self._set_faults(self._faults.found | ({DASHBOARD: "no manager serves it"} if self._relay.is_cut_off else {}))
         if self._made is None or self._made[0] != source:
             self._made = source, _configuration(source[0], self._proxy.directory, place.versions)
         wanted = self._made[1]

@@ -46,6 +46,9 @@ class Relay:
         # The host that answered last: a page's updates and messages come from one manager as long as it lives.
         self._good = ""
         self._next_search = 0.0
+        # Whether the last attempt reached no manager.
+        self.is_cut_off = False
+        self._retry: asyncio.Task[None] | None = None
 
     async def take(self, port: int, namespace: int) -> None:
         """`port` is the managers', 0 for none; `namespace` is HAProxy's."""
@@ -60,12 +63,15 @@ class Relay:
                 _log.warning("requests do not reach the dashboard yet", reason=str(error))
                 return
             self._listening = namespace, server
+        if self.is_cut_off and (self._retry is None or self._retry.done()):
+            self._retry = self._start(self._try_again())
 
     def close(self) -> None:
         """End the socket and its connections."""
         if self._listening is not None:
             self._listening[1].close()
             self._listening = None
+        self.is_cut_off = False
         for connection in self._connections:
             connection.cancel()
 
@@ -96,13 +102,20 @@ class Relay:
         for host in sorted(self._hosts(), key=lambda one: one != good):
             if (far := await self._open(host)) is None:
                 continue
+            self.is_cut_off = False
             if host != good:
                 self._good = host
             if not _is_current(far) and time.monotonic() >= self._next_search:
                 self._next_search = time.monotonic() + _SEARCH_PAUSE
                 self._start(self._search(host))
             return far
+        self.is_cut_off = True
         return None
+
+    async def _try_again(self) -> None:
+        """So that the report ends without another visitor."""
+        if (far := await self._connect()) is not None:
+            far[1].transport.abort()
 
     async def _search(self, outdated: str) -> None:
         """Prefer a manager that has the quorum. Beside the requests: if none has it, they must not wait for that."""

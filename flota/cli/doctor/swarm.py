@@ -134,7 +134,7 @@ async def cluster(session: Session) -> list[Finding]:
         *clones(nodes),
         *namesakes(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], routed),
-        *(await route_findings(session, nodes) if any(map(asks_for_routes, routed)) else ()),
+        *(await route_findings(session, stored, nodes) if any(map(asks_for_routes, routed)) else ()),
         *silent_ports(nodes, tasks),
         *floating_addresses(stored, nodes),
         *volumes_on_loss(stored, services),
@@ -251,16 +251,17 @@ def asks_for_routes(service: Service) -> bool:
     return bool(service.spec.routes or traefik_labels(service.spec))
 
 
-async def route_findings(session: Session, nodes: Iterable[Node]) -> list[Finding]:
+async def route_findings(session: Session, stored: Cluster, nodes: list[Node]) -> list[Finding]:
     """Routes that are closed, labels without effect, what nodes leave out, and certificates that expire."""
     from flota.cli.doctor.certificates import expiry
+    from flota.cli.doctor.dashboard import dashboard_route
     from flota.cli.output import routes
 
     listing = await routes.listing_if_known(session, nodes)
     lines = [f"{service}: {line}" for service, line in routes.troubles(listing)]
     lines += [f"{what} is left out: {why}" for what, why in listing.faults.items() if what.startswith("certificate ")]
     found = [warning("front door", line, "`flota route ls` shows all routes") for line in lines]
-    return [*found, *expiry(listing.answer.certificates, time.time())]
+    return [*found, *dashboard_route(stored, nodes, listing.answer), *expiry(listing.answer.certificates, time.time())]
 
 
 def silent_ports(nodes: Iterable[Node], tasks: Iterable[Task]) -> Iterator[Finding]:

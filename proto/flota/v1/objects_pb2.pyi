@@ -220,7 +220,9 @@ class NodeDescription(_message.Message):
 
     @_builtins.property
     def door_faults(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """What its front door leaves out because HAProxy refuses it → why. Keys: "SERVICE_ID ROUTE", "certificate SECRET_ID"."""
+        """What its front door leaves out because HAProxy refuses it → why. Keys: "SERVICE_ID ROUTE", "certificate SECRET_ID".
+        Also "(dashboard)", while requests for the dashboard's route reach no manager.
+        """
 
     @_builtins.property
     def network_devices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -56,3 +56,8 @@ async def test_a_manager_with_the_quorum_is_preferred(tmp_path: Path, monkeypatc
         managers["127.0.0.3"].trouble = ""
         while await who_answers() != "127.0.0.3":
             pass
+        await relay.take(int(free_address().rpartition(":")[2]), 0)
+        assert ("503" in await who_answers(), relay.is_cut_off) == (True, True)
+        while relay.is_cut_off:
+            await relay.take(port, 0)
+            await asyncio.sleep(0)
