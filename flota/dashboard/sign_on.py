@@ -20,7 +20,7 @@ from authlib.integrations.requests_client import OAuth2Session
 from authlib.oidc.core import CodeIDToken
 from joserfc import jwt
 from joserfc.errors import JoseError
-from joserfc.jwk import KeySet
+from joserfc.jwk import KeySet, import_key
 from joserfc.jws import JWSRegistry
 from requests.adapters import HTTPAdapter
 
@@ -61,7 +61,7 @@ def finish(config: SignOnConfig, callback: str, seed: str, code: str) -> OpenSes
     """Exchange the code, and verify the ID token. Raises ClientError."""
     with _client(config, callback) as (client, provider):
         token = client.fetch_token(provider["token_endpoint"], code=code, code_verifier=derived(seed, "verifier"))
-        keys = KeySet.import_key_set(_json(client, provider["jwks_uri"]))
+        keys = _usable_keys(_json(client, provider["jwks_uri"]))
         claims = verified(config, token, keys, derived(seed, "nonce"))
         groups, info = _find(claims, config.claim or "groups"), {}
         if (url := provider.get("userinfo_endpoint")) and (groups is None or "preferred_username" not in claims):
@@ -93,6 +93,15 @@ def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce
     )
     claims.validate(leeway=_LEEWAY)
     return dict(claims)
+
+
+def _usable_keys(listed: Mapping[str, Any]) -> KeySet:
+    """Keys that are not understood are ignored (RFC 7517, 5)."""
+    keys = []
+    for one in listed["keys"]:
+        with suppress(JoseError, ValueError, KeyError, TypeError):
+            keys.append(import_key(one))
+    return KeySet(keys)
 
 
 def _user_info(client: OAuth2Session, url: str, subject: str) -> dict[str, Any]:

@@ -30,6 +30,7 @@ class Provider:
         self.key = ECKey.generate_key("P-256", {"kid": "1"})
         self.header = {"alg": "ES256", "kid": "1"}
         self.claims = {"sub": "1", "email": "sue@example.com", "groups": ["ops"]}
+        self.other_keys: list[dict] = []
         self.cookies: dict[str, str] = {}
 
     async def answer(self, request: web.Request) -> web.Response:
@@ -41,7 +42,7 @@ class Provider:
         if request.path == "/jwks_uri":
             if self.keys_moved_to and request.secure:
                 raise web.HTTPFound(self.keys_moved_to)
-            return web.json_response({"keys": [self.key.as_dict(private=False)]})
+            return web.json_response({"keys": [*self.other_keys, self.key.as_dict(private=False)]})
         if request.path == "/userinfo_endpoint":
             raise web.HTTPUnauthorized
         names = ("authorization_endpoint", "token_endpoint", "jwks_uri", "userinfo_endpoint")
@@ -87,6 +88,31 @@ async def test_two_tabs_an_unknown_header_and_user_info_that_refuses(provider: P
     first, second = await provider.begin("/nodes"), await provider.begin("/stacks")
     assert [await provider.visit(path) for path in (first, second, first)] == ["/nodes", "/stacks", "/"]
     assert [name for name, value in provider.cookies.items() if value] == [SESSION_COOKIE]
+
+
+async def test_keys_of_unknown_kinds_several_audiences_and_many_groups(provider: Provider) -> None:
+    provider.other_keys = [{"kty": "AKP", "kid": "2", "pub": "AA"}, {"kty": "EC", "crv": "BP-256", "x": "A", "y": "A"}]
+    groups = [*(f"/company/departments/group-{number}" for number in range(2000)), "ops"]
+    provider.claims |= {"aud": ["project", "flota"], "azp": "flota", "groups": groups}
+    assert await provider.visit(await provider.begin("/nodes")) == "/nodes"
+
+
+async def test_a_token_without_a_key_id(provider: Provider) -> None:
+    del provider.header["kid"]
+    assert await provider.visit(await provider.begin("/nodes")) == "/nodes"
+
+
+@pytest.mark.parametrize(
+    "claims",
+    [{"aud": "other"}, {"aud": ["other", "flota"], "azp": "other"}, {"iss": "https://other.test"}, {"exp": 1000},
+     {"nonce": "other"}, {"nonce": None}, {"at_hash": "other"}, {"sub": ""}, {"sub": None}, {"exp": None}],
+    ids=str,
+)  # fmt: skip
+async def test_a_token_for_another_sign_in_is_refused(provider: Provider, claims: dict) -> None:
+    """OpenID Connect Core, 3.1.3.7."""
+    provider.claims |= claims
+    assert not (await provider.visit(await provider.begin())).startswith("/")
+    assert SESSION_COOKIE not in provider.cookies
 
 
 async def test_what_is_in_doubt_opens_no_session(provider: Provider) -> None:
