@@ -64,7 +64,7 @@ def main() -> None:
         text = template.render(
             summary=summarize(services, nodes), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.is_small(nodes), bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",
-            heard=0, missing=[], known=True, whole=False, live=True, storage=[], own=[], may=Rights(),
+            heard=0, missing=[], whole=False, live=True, storage=[], own=[], may=Rights(),
         )  # fmt: skip
         return time.perf_counter() - begun, text
 

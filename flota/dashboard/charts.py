@@ -87,11 +87,15 @@ def _chart(
     span = min(many * step, max(12 * step, known))
     top = nice(max([least, *(value for line in lines.values() for _, value in line)]))
     curves = tuple(
-        Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if line else "–")
+        Curve(name, *draw(line, now, span, step, top), form(line[-1][1]) if _is_current(line, now, step) else "–")
         for name, line in lines.items()
     )
     told = ", ".join(f"{curve.name} {curve.now}".strip() for curve in curves)
     return Chart(title, form(top), curves, ago(span), f"{title} over time; now {told}")
+
+
+def _is_current(line: Series, now: float, step: float) -> bool:
+    return bool(line) and now - line[-1][0] <= 4 * step
 
 
 def _per_second(value: float) -> str:
@@ -125,7 +129,7 @@ def draw(line: Sequence[tuple[float, float]], now: float, span: float, step: flo
     """The path of a line, and of the area below; where points are missing there is a gap."""
     pieces: list[list[tuple[float, float]]] = []
     last = 0.0
-    if line and now - line[-1][0] <= 4 * step:
+    if _is_current(line, now, step):
         # Values hold until the next point.
         line = [*line, (now, line[-1][1])]
     for at, value in line:

@@ -10,8 +10,8 @@ import asyncio
 import functools
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -132,6 +132,14 @@ class Watched:
         """The cluster's own object; empty until it has been read."""
         return next(iter(self.tables.clusters.values()), Cluster())
 
+    async def until_known(self, seconds: float) -> bool:
+        """Wait so long for the first state; False if there is none."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds), aclosing(self.changes(seconds)) as changes:
+                while not self.known:
+                    await anext(changes)
+        return self.known
+
     def missing(self) -> list[str]:
         """Names of managers that cannot be reached."""
         return sorted(
@@ -141,7 +149,7 @@ class Watched:
             and node.manager_status.reachability == ManagerStatus.REACHABILITY_UNREACHABLE
         )
 
-    async def changes(self, quiet: float) -> AsyncIterator[None]:
+    async def changes(self, quiet: float) -> AsyncGenerator[None, None]:
         """Yield at once, then whenever something has changed since; also after `quiet` seconds without any change.
 
         Slow readers skip intermediate states, but always get the newest.

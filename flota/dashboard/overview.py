@@ -16,7 +16,7 @@ from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, segment, show, visitor_of
 from flota.dashboard.pictures import NodePicture, ServicePicture, summarize
-from flota.dashboard.storage import Storage
+from flota.dashboard.storage import Storage, following
 from flota.specs.backup_status import state as backup_state
 from flota.specs.backup_status import trouble
 from flota.v1.stack_records import is_record
@@ -44,9 +44,10 @@ async def overview(request: web.Request) -> web.StreamResponse:
         tables, rights = app[CLUSTER].tables, visitor_of(request).rights
         services = app[PICTURES].services(tables)
         nodes = app[PICTURES].nodes(tables)
+        alerts = storage_alerts(app[CLUSTER].storage)
         return {
-            "summary": summarize(services, nodes),
-            "storage": storage_alerts(app[CLUSTER].storage),
+            "summary": summarize(services, nodes, (alert.kind for alert in alerts)),
+            "storage": alerts,
             "services": rights.own_first(services, lambda each: each.stack),
             "own": [(name, [each for each in services if each.stack == name]) for name in rights.stacks],
             "nodes": nodes,
@@ -61,13 +62,24 @@ async def overview(request: web.Request) -> web.StreamResponse:
     return await show(request, "overview.html", make)
 
 
-def storage_alerts(storage: Storage) -> list[tuple[str, str, str]]:
-    """Link, name and trouble of copies that are behind, and of backups that have failed or are overdue."""
+class Alert(NamedTuple):
+    """Something in trouble that is no service and no node."""
+
+    kind: str
+    link: str
+    name: str
+    words: str
+
+
+def storage_alerts(storage: Storage) -> list[Alert]:
+    """Copies that are behind, backups that have failed or are overdue, and stacks that lack their newest commit."""
     behind = (home.name for home in storage.homes if home.copy_trouble)
-    troubled = (one for one in storage.backups if trouble(one))
+    backups = ((one.volume or "The swarm", backup_state(one)) for one in storage.backups if trouble(one))
+    stacks = ((name, following(one)) for name, one in storage.followed.items())
     return [
-        *(("/resources/volumes", name, "copy behind") for name in behind),
-        *(("/resources/backups", one.volume or "The swarm", f"backup {backup_state(one)}") for one in troubled),
+        *(Alert("volume", "/resources/volumes", name, "copy behind") for name in behind),
+        *(Alert("backup", "/resources/backups", name, f"backup {state}") for name, state in backups),
+        *(Alert("stack", f"/stacks/{segment(name)}", name, git.note) for name, git in stacks if git.tone == "bad"),
     ]
 
 

@@ -24,6 +24,7 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+import grpc
 import jinja2
 from aiohttp import web
 
@@ -53,6 +54,8 @@ _SHARE = 0.25
 _QUIET_SECONDS = 15.0
 # Seconds between checks of a user's rights: the limit for access after the user was removed.
 _GUEST_SECONDS = 30.0
+# Seconds after a call for a page has failed.
+_AGAIN_SECONDS = 1.0
 _PART = re.compile(r"<!--part ([\w.:-]+)-->(.*?)<!--end \1-->", re.DOTALL)
 _MARK = re.compile(r"<!--(?:part [\w.:-]+|end [\w.:-]+|live)-->")
 # Before and after the content that is updated.
@@ -175,7 +178,6 @@ def _frame(request: web.Request) -> dict[str, Any]:
         "trouble": cluster.trouble,
         "heard": cluster.heard,
         "missing": cluster.missing(),
-        "known": cluster.known,
     }
 
 
@@ -206,13 +208,20 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
         await response.write(b"retry: 300\n\n")
         sent = visitor_of(request).pages.pop(request.query.get("page", ""), {})
         async for _ in request.app[CLUSTER].changes(_QUIET_SECONDS):
-            begun = time.monotonic()
+            if (begun := time.monotonic()) > end:
+                return response
             try:
                 shown = {**_frame(request), **await make(), "whole": False}
             except web.HTTPException:
                 # The page's object was removed: reload the page, which says so.
                 await tell(response, "gone", {})
                 return response
+            except grpc.aio.AioRpcError as error:
+                await tell(response, "unanswered", capital(error.details() or error.code().name))
+                # The next answer is sent whole, which takes the message away.
+                sent = {}
+                await asyncio.sleep(_AGAIN_SECONDS)
+                continue
             text = found.render(shown)
             parts = parts_of(text)
             digests = _digests(parts)
@@ -225,8 +234,6 @@ async def _stream(request: web.Request, template: str, make: Make) -> web.Stream
             else:
                 await response.write(b": here\n\n")
             sent = digests
-            if time.monotonic() > end:
-                return response
             took = time.monotonic() - begun
             await asyncio.sleep(max(_STEP_SECONDS, took / _SHARE))
     return response

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -55,7 +56,7 @@ class Cell:
     service: str
     node: str
     note: str
-    # Time of its last change of state, in seconds since 1970.
+    # Time of its last change of state, or of its silent node's last word, in seconds since 1970.
     since: float
     wanted: bool
 
@@ -88,6 +89,7 @@ class ServicePicture:
     routes: tuple[str, ...] = ()
     # Whether the trouble is that of a task that failed, and not of one that waits.
     has_crashed: bool = False
+    is_scheduled: bool = False
 
 
 @dataclass(frozen=True)
@@ -244,6 +246,7 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
         running=running,
         routes=tuple(dict.fromkeys(place_of(route) for route in spec.routes if not route.auth_only)),
         has_crashed=not is_waiting and any(task.status.state in _FAILED[:2] for task in tasks),
+        is_scheduled=is_scheduled(service),
     )
 
 
@@ -306,7 +309,7 @@ def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, upd
         service=service.spec.annotations.name,
         node=task.node_id,
         note=task.status.error or (waiting_note(task) if look in ("starting", "waiting") else ""),
-        since=seconds_of(task.status.timestamp),
+        since=seconds_of(nodes[task.node_id].status.silent_since if look == "silent" else task.status.timestamp),
         wanted=_is_to_run(task),
     )
 
@@ -377,19 +380,18 @@ class Summary:
     nodes: tuple[NodePicture, ...]
 
 
-def summarize(services: list[ServicePicture], nodes: list[NodePicture]) -> Summary:
-    """Summarize whether the user must act."""
+def summarize(services: list[ServicePicture], nodes: list[NodePicture], others: Iterable[str] = ()) -> Summary:
+    """Summarize whether the user must act. `others` has the kind of each further thing in trouble."""
     bad_services = tuple(each for each in services if each.tone == "bad")
     bad_nodes = tuple(each for each in nodes if each.tone == "bad")
     running = sum(cell.look in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
     text = f"{_count(running, 'task')} of {_count(len(services), 'service')} on {_count(len(nodes), 'node')}"
     busy = [each for each in services if each.tone == "busy"]
-    if bad_services or bad_nodes:
-        parts = [_count(len(bad_services), "service")] if bad_services else []
-        parts += [_count(len(bad_nodes), "node")] if bad_nodes else []
-        one = len(bad_services) + len(bad_nodes) == 1
+    if kinds := Counter(["service"] * len(bad_services) + ["node"] * len(bad_nodes) + list(others)):
+        *first, last = (_count(number, kind) for kind, number in kinds.items())
+        what = f"{', '.join(first)} and {last}" if first else last
         return Summary(
-            "bad", f"{' and '.join(parts)} need{'s' if one else ''} attention", text, bad_services, bad_nodes
+            "bad", f"{what} need{'s' if kinds.total() == 1 else ''} attention", text, bad_services, bad_nodes
         )
     if busy:
         names = busy[0].name if len(busy) == 1 else f"{len(busy)} services"

@@ -13,13 +13,13 @@ from aiohttp import web
 from flota.client.human import seconds_of
 from flota.client.logs import last_lines
 from flota.client.releases import release_facts
-from flota.client.stacks.followed import shown
 from flota.dashboard import details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
 from flota.dashboard.pictures import FRESH_SECONDS
 from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, silent_waits
+from flota.dashboard.storage import following
 from flota.dashboard.volumes import volume_rows
 from flota.specs.schedules import schedule_facts
 from flota.specs.service_tasks import may_end
@@ -74,7 +74,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "limits": details.limits(spec),
             "mounts": details.mounts(spec),
             "volumes": [row for row in volume_rows(cluster) if found.name in row.users] if details.mounts(spec) else [],
-            "git": from_git and shown(from_git),
+            "git": from_git and following(from_git),
             "schedule": schedule_facts(stored),
             "runs": runs(stored, tasks),
             "charts": [

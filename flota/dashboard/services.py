@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -19,7 +20,7 @@ from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show, visitor_of
 from flota.dashboard.pictures import Cell, ServicePicture
 from flota.specs.ownership import HOOK, HOOK_SERVICE
-from flota.specs.schedules import FAILURES, all_runs, result_text, run_name
+from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.stacks.plan import differences
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
@@ -33,6 +34,7 @@ from flota.v1.control_pb2 import (
     UpdateServiceRequest,
 )
 from flota.v1.objects_pb2 import Config, Service, Task
+from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_records import RECORD
 from flota.v1.task_states import is_terminal, short_name
@@ -42,6 +44,7 @@ routes = web.RouteTableDef()
 _MOST_ENDED = 10
 _CHECK_SECONDS = 2.0
 _MOST_VERDICTS = 100
+_RUN_TONES = {JobRun.STATE_RUNNING: "busy", JobRun.STATE_SUCCEEDED: "ok"}
 # The scheduler's filters, in its order.
 FILTERS = ("ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity")
 
@@ -114,17 +117,28 @@ class Run(NamedTuple):
     name: str
     result: str
     why: str
-    failed: bool
+    tone: str
     task_id: str
+    # 0 for one that never started; empty also while it lasts.
+    started_at: float
+    took: str
 
 
 def runs(service: Service, tasks: Any) -> list[Run]:
-    """Newest first."""
+    """The newest, newest first."""
     by_age = sorted(tasks, key=lambda task: seconds_of(task.meta.created_at))
     newest = {task.job_iteration.index: task.id for task in by_age if task.job_iteration.index}
     return [
-        Run(run_name(run), result_text(run), run.message, run.state in FAILURES, newest.get(run.iteration, ""))
-        for run in all_runs(service.schedule_status)
+        Run(
+            run_name(run),
+            result_text(run),
+            run.message,
+            "bad" if run.state in FAILURES else _RUN_TONES.get(run.state, "off"),
+            newest.get(run.iteration, ""),
+            seconds_of(run.started_at),
+            duration_text(run, time.time()) if run.HasField("ended_at") else "",
+        )
+        for run in all_runs(service.schedule_status)[:_MOST_ENDED]
     ]
 
 

@@ -41,7 +41,7 @@ from flota.dashboard import (
     volumes,
 )
 from flota.dashboard.access import Visitors, is_right
-from flota.dashboard.actions import JOBS, Jobs, done
+from flota.dashboard.actions import JOBS, Jobs, done, own_path
 from flota.dashboard.addresses import ADDRESSES, Addresses
 from flota.dashboard.cluster import Watched
 from flota.dashboard.entrance import closed
@@ -75,6 +75,7 @@ _USAGE: web.AppKey[Path | None] = web.AppKey("usage")
 # Limit of a request body: the largest one is a stack's file.
 _MOST_BYTES = 4 << 20
 _FORGET_SECONDS = 60.0
+_FIRST_STATE_SECONDS = 5.0
 _THIS_MACHINE = ("127.0.0.1", "localhost", "[::1]")
 _NOT_ALLOWED = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 _CHANGES = ("POST", "PUT", "PATCH", "DELETE")
@@ -123,7 +124,7 @@ def make_app(
     app.cleanup_ctx.append(_work)
     app.router.add_get("/assets/{mark}/{name}", _asset, name="open.asset")
     app.router.add_get("/enter/{word}", _enter, name="open.link")
-    app.router.add_post("/leave", _leave)
+    app.router.add_post("/leave", _leave, name="leave")
     entrance.add_to(app)
     for part in (
         overview,
@@ -233,6 +234,8 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     request[VISITOR] = visitor
     if request.method in _CHANGES and not is_right(visitor, str((await request.post()).get("csrf", ""))):
         raise web.HTTPForbidden(text="The page was too old, or not this server's: load it again.\n")
+    if kind != "leave" and not await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS):
+        return _nothing_known(request)
     task = asyncio.current_task()
     if request.method != "GET" or task is None:
         return await handler(request)
@@ -268,6 +271,14 @@ def _failed(request: web.Request, status: int, title: str, text: str) -> web.Res
     return web.Response(text=found.render(title=title, text=text), content_type="text/html", status=status)
 
 
+def _nothing_known(request: web.Request) -> web.Response:
+    """Without a state pages would say that there are no services, and that all is well."""
+    response = _failed(request, 503, "The cluster does not answer", capital(request.app[CLUSTER].trouble))
+    if request.method == "GET":
+        response.headers["Refresh"] = f"2; url={own_path(request.rel_url.raw_path_qs)}"
+    return response
+
+
 async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
     for name, value in (HEADERS | _SECURE_HEADERS if request.secure else HEADERS).items():
         response.headers.setdefault(name, value)
@@ -290,7 +301,8 @@ async def _enter(request: web.Request) -> web.StreamResponse:
     visitor.rights = await _own_rights(request.app[CLUSTER].session)
     first = request.clone(rel_url="/")
     first[VISITOR] = visitor
-    response = await overview.overview(first)
+    is_known = await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS)
+    response = await overview.overview(first) if is_known else _nothing_known(first)
     response.set_cookie(name, cookie, httponly=True, samesite="Strict", path="/")
     return response
 
@@ -306,8 +318,12 @@ async def _own_rights(session: Session) -> Rights:
 
 async def _leave(request: web.Request) -> web.StreamResponse:
     if (people := request.app[PEOPLE]) is not None:
-        await people.leave(request[VISITOR])
         response = web.Response(status=303, headers={"Location": "/"})
+        try:
+            await people.leave(request[VISITOR])
+        except grpc.aio.AioRpcError:
+            why = "This browser is logged out. The managers did not answer, and keep the session until it expires."
+            response = closed(request, why, 200)
         response.del_cookie(SESSION_COOKIE, **entrance.COOKIE_FLAGS)
         return response
     request.app[VISITORS].leave(request.cookies.get(request.app[COOKIE], ""))

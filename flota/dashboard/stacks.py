@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,12 +16,13 @@ from aiohttp import web
 from flota.client.errors import ClientError
 from flota.client.human import natural, seconds_of
 from flota.client.stacks import actions
-from flota.client.stacks.followed import followed, shown
+from flota.client.stacks.followed import followed
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of
 from flota.dashboard.pages import CLUSTER, PICTURES, require, segment, session_of, show, visitor_of
 from flota.dashboard.pictures import ServicePicture
+from flota.dashboard.storage import following
 from flota.specs.dashboard import host_of
 from flota.specs.errors import BadValue
 from flota.stacks.compose.files import without_files
@@ -49,9 +50,9 @@ EXAMPLE = """services:
 """
 
 
-def grouped(services: list[ServicePicture]) -> list[tuple[str, list[ServicePicture]]]:
-    """Services by their stacks."""
-    names = sorted({service.stack for service in services if service.stack}, key=natural)
+def grouped(services: list[ServicePicture], followed_names: Iterable[str]) -> list[tuple[str, list[ServicePicture]]]:
+    """Services by their stacks. A followed stack has none until a commit has been deployed."""
+    names = sorted({*followed_names, *(service.stack for service in services if service.stack)}, key=natural)
     return [(name, [service for service in services if service.stack == name]) for name in names]
 
 
@@ -61,10 +62,10 @@ async def stacks(request: web.Request) -> web.StreamResponse:
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        found = grouped(app[PICTURES].services(app[CLUSTER].tables))
+        found = grouped(app[PICTURES].services(app[CLUSTER].tables), app[CLUSTER].storage.followed)
         return {
             "stacks": visitor_of(request).rights.own_first(found, lambda each: each[0]),
-            "git": {name: shown(one) for name, one in app[CLUSTER].storage.followed.items()},
+            "git": {name: following(one) for name, one in app[CLUSTER].storage.followed.items()},
         }
 
     return await show(request, "stacks.html", make)
@@ -87,7 +88,8 @@ async def stack(request: web.Request) -> web.StreamResponse:
             "services": services,
             "job": job,
             "route": host_of(app[CLUSTER].cluster),
-            "git": from_git and {"spec": from_git.spec, "output": from_git.status.build_output, **shown(from_git)},
+            "git": from_git and following(from_git),
+            "followed": from_git,
             "revisions": [
                 {
                     "number": each.revision.revision,
@@ -135,7 +137,7 @@ def _require_stack(request: web.Request, name: str) -> None:
 
 async def _page(request: web.Request, draft: Draft) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
-        return {"draft": draft}
+        return {"draft": draft, "followed": request.app[CLUSTER].storage.followed.get(draft.name)}
 
     return await show(request, "edit.html", make, live=False)
 

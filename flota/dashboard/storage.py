@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import grpc
 from google.protobuf.empty_pb2 import Empty
 
+from flota.client.human import seconds_of
 from flota.client.stacks.followed import followed
+from flota.specs.following import short, state_of
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import VolumeHome
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from flota.client.session import Session
 
 _CALL_SECONDS = 10.0
+_TONES = {"synced": "ok", "failed": "bad", "error": "bad"}
 
 
 @dataclass(frozen=True)
@@ -29,6 +32,22 @@ class Storage:
     backups: list[BackupStatus] = field(default_factory=list)
     targets: list[BackupTarget] = field(default_factory=list)
     followed: dict[str, FollowedStack] = field(default_factory=dict)
+
+
+class Following(NamedTuple):
+    """How a followed stack stands. `commit` is the one that runs, `note` what is wrong."""
+
+    commit: str
+    tone: str
+    state: str
+    note: str
+    looked_at: float
+
+
+def following(stack: FollowedStack) -> Following:
+    """The view of it."""
+    status, (state, note) = stack.status, state_of(stack.status)
+    return Following(short(status.commit), _TONES.get(state, "busy"), state, note, seconds_of(status.looked_at))
 
 
 async def read_storage(session: Session) -> Storage:

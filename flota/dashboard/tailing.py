@@ -119,7 +119,10 @@ async def service_logs(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/lines")
 async def lines(request: web.Request) -> web.StreamResponse:
-    """`service` or `task`: an id; `q`: words that lines have; `since`: 15m, 1h, 24h, or the newest lines."""
+    """`service` or `task`: an id; `q`: words that lines have; `since`: 15m, 1h, 24h, or the newest lines.
+
+    A page that reconnects gives `after`, in seconds since 1970.
+    """
     query = request.query
     selector = LogSelector(
         service_ids=[query["service"]] if query.get("service") else (),
@@ -127,7 +130,9 @@ async def lines(request: web.Request) -> web.StreamResponse:
     )
     options = LogOptions(follow=True)
     since = _SINCE.get(query.get("since", ""), _SINCE["24h"] if query.get("q") else 0)
-    if since:
+    if re.fullmatch(r"[0-9]{1,11}", query.get("after", "")):
+        options.since.FromSeconds(int(query["after"]))
+    elif since:
         options.since.FromSeconds(int(time.time()) - since)
     else:
         options.tail = _TAIL
@@ -147,7 +152,7 @@ async def lines(request: web.Request) -> web.StreamResponse:
                 if new or notes:
                     await tell(response, "lines", {"lines": new, "notes": notes})
                 if following.done():
-                    await tell(response, "end", _why(following))
+                    await tell(response, *_ending(following))
                     return response
         finally:
             following.cancel()
@@ -155,8 +160,9 @@ async def lines(request: web.Request) -> web.StreamResponse:
     return response
 
 
-def _why(following: asyncio.Task[None]) -> str:
+def _ending(following: asyncio.Task[None]) -> tuple[str, str]:
+    """The last event and its text. After `lost` the page tries again."""
     error = following.exception()
     if isinstance(error, grpc.aio.AioRpcError):
-        return error.details() or error.code().name
-    return str(error) if error is not None else "All that was written has been shown: nothing more will come."
+        return "lost" if error.code() == grpc.StatusCode.UNAVAILABLE else "end", error.details() or error.code().name
+    return "end", str(error) if error is not None else "All that was written has been shown: nothing more will come."

@@ -188,7 +188,7 @@ def _condition(node_id: str, home: VolumeHome | None, volume: Volume, cluster: W
     """Tone, a few words, and a longer note."""
     node = cluster.tables.nodes.get(node_id)
     if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
-        advice = f"flota volume promote {home.name} goes on from a copy" if home is not None and home.copies else ""
+        advice = f"To go on from a copy: flota volume promote {home.name}" if home is not None and home.copies else ""
         return "bad", "node removed" if node is None else "node down", advice
     if volume.trouble:
         return "bad", "unusable", volume.trouble

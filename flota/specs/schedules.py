@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from flota.specs.syntax.units import format_duration, nanoseconds_of
+from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.words import word
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
@@ -98,6 +98,14 @@ def result_text(run: JobRun) -> str:
     if run.repeats:
         return f"{state_word(run)} ({run.repeats + 1} times)"
     return f"{state_word(run)} ({run.exit_code})" if run.exit_code else state_word(run)
+
+
+def duration_text(run: JobRun, now: float) -> str:
+    """In whole seconds, so far if it is still going; empty if it never started."""
+    if not run.HasField("started_at"):
+        return ""
+    end = run.ended_at.ToNanoseconds() if run.HasField("ended_at") else now * NANO
+    return format_duration(max(1, round((end - run.started_at.ToNanoseconds()) / NANO)) * NANO)
 
 
 def all_runs(status: ScheduleStatus) -> list[JobRun]:

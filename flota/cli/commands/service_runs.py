@@ -85,16 +85,13 @@ async def runs(session: Session, service: str, logs_of: str | None, form: str | 
 
 
 def _row(run: JobRun) -> dict[str, object]:
-    from flota.client.human import seconds_of, since
-    from flota.specs.schedules import result_text, run_name, state_word
-    from flota.specs.syntax.units import NANO, format_duration
+    from flota.client.human import since
+    from flota.specs.schedules import duration_text, result_text, run_name, state_word
 
-    started = run.HasField("started_at")
-    took = (seconds_of(run.ended_at) if run.HasField("ended_at") else time.time()) - seconds_of(run.started_at)
     return {
         "Run": run_name(run),
-        "Started": since(run.started_at) if started else "",
-        "Duration": format_duration(max(1, round(took)) * NANO) if started else "",
+        "Started": since(run.started_at) if run.HasField("started_at") else "",
+        "Duration": duration_text(run, time.time()),
         "Result": result_text(run),
         "Reason": run.message,
         "State": state_word(run),

@@ -12,8 +12,8 @@ const morphing = {
   morphStyle: "outerHTML",
   ignoreActiveValue: true,
   callbacks: {
-    // What the user types, and what a script fills in, is kept.
-    beforeNodeMorphed: (old) => !(old.dataset && "keep" in old.dataset),
+    // What the user types, and what a script fills in, is kept. Such elements need an id, or others take their place.
+    beforeNodeMorphed: (old) => !(old.dataset && ("keep" in old.dataset || old.value !== old.defaultValue && old.matches("input"))),
     // What the user has opened stays open.
     beforeAttributeUpdated: (name, node) => !(name === "open" && node.localName === "details"),
   },
@@ -28,6 +28,7 @@ function follow() {
   stream.onopen = () => { lostSince = 0; $("#lost").hidden = true; };
   stream.addEventListener("live", (event) => {
     const parts = JSON.parse(event.data);
+    $("#unanswered").hidden = true;
     live.classList.add("moves");
     if ("" in parts) {
       Idiomorph.morph(live, parts[""], { ...morphing, morphStyle: "innerHTML" });
@@ -39,6 +40,10 @@ function follow() {
     }
     tellTimes();
     light(lit);
+  });
+  stream.addEventListener("unanswered", (event) => {
+    $("#unanswered span").textContent = JSON.parse(event.data);
+    $("#unanswered").hidden = false;
   });
   stream.addEventListener("gone", () => location.reload());
   stream.onerror = () => {
@@ -153,13 +158,16 @@ $("#theme")?.addEventListener("click", () => {
 document.addEventListener("submit", (event) => {
   const form = event.target;
   const question = form.dataset.ask;
-  if (!question || form.dataset.sure) return;
+  if (!question) return;
   event.preventDefault();
   const ask = $("#ask");
   $("#ask-text").textContent = question;
   ask.returnValue = "";
   ask.showModal();
-  ask.onclose = () => { if (ask.returnValue === "yes") { form.dataset.sure = "1"; form.requestSubmit(); } };
+  // A copy: while the question is open, an update of the page can make the form one for something else.
+  const asked = form.cloneNode(true);
+  asked.hidden = true;
+  ask.onclose = () => { if (ask.returnValue === "yes") document.body.appendChild(asked).submit(); };
 });
 document.addEventListener("click", async (event) => {
   const step = event.target.closest("[data-step]");

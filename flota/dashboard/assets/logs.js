@@ -2,6 +2,9 @@
 "use strict";
 {
   const MOST = 5000;
+  // Seconds that a new connection reads again: lines of some nodes may have been late.
+  const OVERLAP = 60;
+  const LOST = "The connection is lost";
   const box = document.querySelector("#logs");
   const list = document.querySelector("#lines");
   const filter = document.querySelector("#filter");
@@ -10,6 +13,10 @@
   let stream = null;
   let waiting = [];
   let timer = 0;
+  // The time of the last line of each task's streams.
+  let heard = new Map();
+  const source = ([, task, node, kind]) => `${task} ${node} ${kind}`;
+  const whose = box.dataset.task ? { task: box.dataset.task } : { service: box.dataset.service };
 
   function hue(name) {
     let sum = 0;
@@ -61,28 +68,35 @@
     if (below) list.scrollTop = list.scrollHeight;
   }
   function begin() {
-    stream?.close();
     list.replaceChildren();
     waiting = [];
+    heard = new Map();
     const words = filter.q.value.trim();
-    const reading = told.textContent = words ? `Searching for “${words}”…` : "Reading…";
-    const whose = box.dataset.task ? { task: box.dataset.task } : { service: box.dataset.service };
-    const query = new URLSearchParams({ ...whose, q: words, since: filter.since.value });
-    const mine = stream = new EventSource(`/lines?${query}`);
-    mine.addEventListener("open", () => { list.replaceChildren(); told.textContent = reading; });
+    told.textContent = words ? `Searching for “${words}”…` : "Reading…";
+    connect({ ...whose, q: words, since: filter.since.value });
+  }
+  // The lines stay when the connection is lost, and the next one goes on after them.
+  function connect(query) {
+    stream?.close();
+    const before = new Map(heard);
+    const after = heard.size ? { after: Math.floor(Math.max(...heard.values())) - OVERLAP } : {};
+    const mine = stream = new EventSource(`/lines?${new URLSearchParams({ ...query, ...after })}`);
+    const again = (why) => {
+      mine.close();
+      told.textContent = `${why}; trying again…`;
+      setTimeout(() => { if (stream === mine) connect(query); }, 2000);
+    };
+    mine.addEventListener("open", () => { if (told.textContent.startsWith(LOST)) told.textContent = "Reading…"; });
     mine.addEventListener("lines", (event) => {
       const { lines, notes } = JSON.parse(event.data);
-      show(lines);
+      const fresh = lines.filter((line) => line[0] > (before.get(source(line)) ?? -1));
+      for (const line of fresh) heard.set(source(line), line[0]);
+      show(fresh);
       notes.forEach(say);
     });
     mine.addEventListener("end", (event) => { say(JSON.parse(event.data)); mine.close(); });
-    // Browsers do not try again after an error status, such as that of a front door between two managers.
-    mine.addEventListener("error", () => {
-      told.textContent = "The connection is lost; trying again…";
-      if (mine.readyState !== EventSource.CLOSED) return;
-      reloadIfLoggedOut();
-      setTimeout(() => { if (stream === mine) begin(); }, 2000);
-    });
+    mine.addEventListener("lost", (event) => again(`${LOST}: ${JSON.parse(event.data)}`));
+    mine.addEventListener("error", () => { again(LOST); reloadIfLoggedOut(); });
   }
   filter.addEventListener("input", () => { clearTimeout(timer); timer = setTimeout(begin, 250); });
   filter.addEventListener("submit", (event) => { event.preventDefault(); begin(); });

@@ -52,6 +52,7 @@ volumes: {data: {}}
 secrets: {api-key: {file: ./key}}
 configs: {settings: {content: "currency=EUR"}}
 """
+_FAINT = (Path(__file__).parent / "faint.js").read_text()
 Theme = Literal["light", "dark"]
 # Chromium looks for nothing outside: there is nothing to reach.
 _ARGUMENTS = ("--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync")
@@ -128,11 +129,17 @@ def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int 
     def note(said: ConsoleMessage) -> None:
         # Chromium drops its connections whenever another lab adds an interface to this machine; pages reconnect.
         if said.type in ("error", "warning") and "ERR_NETWORK_CHANGED" not in said.text:
-            errors.append(said.text)
+            errors.append(f"{said.text} ({said.location['url']})")
 
     page.on("console", note)
     page.on("pageerror", lambda error: errors.append(str(error)))
     return page
+
+
+def check_legible(page: Page) -> None:
+    """Every text has enough contrast, and nothing is wider than the window."""
+    assert page.evaluate(_FAINT) == [], page.url
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{page.url} is too wide"
 
 
 def visit(browser: Browser, link: str, **look: Any) -> Page:

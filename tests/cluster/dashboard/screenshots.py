@@ -10,7 +10,7 @@ from pathlib import Path
 from playwright.sync_api import Browser, Page, expect
 
 from flota.lab import Lab
-from tests.cluster.dashboard import team
+from tests.cluster.dashboard import team, wiki
 from tests.cluster.dashboard.scene import chromium, dashboard, deploy, visit
 from tests.cluster.waiting import wait_until
 
@@ -85,15 +85,35 @@ def team_pictures(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
     take(admin, browser, folder / "crash.webp")
 
 
+def wiki_pictures(lab: Lab, browser: Browser, scratch: Path, folder: Path) -> None:
+    """Runs of a schedule, and a volume whose node is silent."""
+    m1 = lab.nodes["m1"]
+    wiki.follow(lab, scratch)
+    m1.flota("volume", "backup", "create", "wiki_data")
+    for _ in range(3):
+        m1.flota("service", "run", "wiki_export", check=False)
+    page = team.enter(browser, team.invite(lab, "dan", "--role=operator", "--stack=wiki"), height=760)
+    page.goto("/services/wiki_export")
+    expect(page.locator("#runs .state.ok")).to_have_count(2, timeout=60_000)
+    take(page, browser, folder / "runs.webp")
+    page.set_viewport_size({"width": 1440, "height": 1000})
+    page.goto("/services/wiki_db")
+    expect(page.locator(".facts")).to_contain_text("copy on", timeout=60_000)
+    lab.kill(page.locator("#tasks [data-label=Node]").inner_text())
+    expect(page.locator("#tasks")).to_contain_text("only writer", timeout=60_000)
+    take(page, browser, folder / "silent.webp")
+
+
 def main(folder: Path) -> None:
     """Make them all."""
     with tempfile.TemporaryDirectory() as scratch, team.lab_with_doors(managers=3, workers=2) as lab:
         deploy(lab, Path(scratch))
         team.add_site(lab)
         root = team.give_route(lab)
-        with dashboard(lab.nodes["m1"].host) as link, chromium(*team.resolving(lab)) as browser:
+        with dashboard(lab.nodes["m1"].host) as link, chromium(*team.resolving(lab, "m1")) as browser:
             pictures(visit(browser, link, height=860), browser, folder)
             team_pictures(lab, root, browser, folder)
+            wiki_pictures(lab, browser, Path(scratch), folder)
 
 
 if __name__ == "__main__":

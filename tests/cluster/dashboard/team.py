@@ -68,9 +68,9 @@ def add_site(lab: Lab) -> None:
     )  # fmt: skip
 
 
-def resolving(lab: Lab) -> list[str]:
-    """Chromium's arguments: hosts of the domain are at w1, which is no manager."""
-    return ["--no-proxy-server", f"--host-resolver-rules=MAP *.{DOMAIN} {lab.nodes['w1'].address}"]
+def resolving(lab: Lab, node: str = "w1") -> list[str]:
+    """Chromium's arguments: hosts of the domain are at this node."""
+    return ["--no-proxy-server", f"--host-resolver-rules=MAP *.{DOMAIN} {lab.nodes[node].address}"]
 
 
 def invite(lab: Lab, name: str, *rights: str) -> str:

@@ -15,13 +15,11 @@ from playwright.sync_api import Browser, Page, expect
 
 from flota.lab import Lab
 from tests.cluster.dashboard import team
-from tests.cluster.dashboard.scene import chromium, dashboard, deploy, flota_at, visit
+from tests.cluster.dashboard.scene import check_legible, chromium, dashboard, deploy, flota_at, visit
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("dashboard")
 expect.set_options(timeout=60_000)
-
-FAINT = (Path(__file__).parent / "faint.js").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -190,6 +188,32 @@ def test_nodes_are_drained_labelled_promoted_and_added(page: Page) -> None:
     expect(page.get_by_role("button", name="Promote")).to_be_visible()
 
 
+@pytest.mark.soak
+def test_updates_of_a_page_neither_hide_nor_change_what_forms_do(page: Page, lab: Lab) -> None:
+    m1 = lab.nodes["m1"]
+    page.goto("/nodes/m3")
+    page.get_by_label("New label").fill("half=")
+    page.get_by_role("heading", name="Labels").click()
+    m1.flota("node", "update", "--label-add", "rack=7", "m3")
+    expect(page.locator(".labels")).to_contain_text("rack=7")
+    expect(page.get_by_label("New label")).to_have_value("half=")
+    m1.flota("service", "create", "-d", "--name", "idle", "--replicas", "0", "--constraint", "node.id==no", "busybox")
+    wait_until(lambda: page.request.get("/services/idle").ok, "the dashboard knows the service")
+    page.goto("/services/idle")
+    m1.flota("service", "scale", "-d", "idle=2")
+    expect(page.get_by_label("Replicas", exact=True)).to_have_value("2")
+    page.get_by_role("button", name="One more").click()
+    page.get_by_role("button", name="Stop").click()
+    # Somebody else is quicker, so Start takes the place of the button that the question is about.
+    m1.flota("service", "stop", "-d", "idle")
+    expect(page.locator("h1")).to_contain_text("Stopped")
+    expect(page.locator("#replicas")).to_have_value("3")
+    page.get_by_role("button", name="Yes").click()
+    expect(page.locator("#notes")).to_contain_text("idle is stopped")
+    page.goto("/")
+    m1.flota("service", "rm", "idle")
+
+
 def test_who_uses_secrets_configs_networks_and_volumes(page: Page) -> None:
     page.keyboard.press("g")
     page.keyboard.press("r")
@@ -220,8 +244,7 @@ def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: in
                      "/services/shop_mail/revisions", "/stacks", "/stacks/shop", "/stacks/shop/edit", "/nodes",
                      "/nodes/w1", "/resources/networks", "/resources/secrets", "/users", "/audit"):  # fmt: skip
             page.goto(path)
-            assert page.evaluate(FAINT) == [], path
-            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{path} is too wide"
+            check_legible(page)
         assert page.errors == []  # type: ignore[attr-defined]
         page.context.close()
 

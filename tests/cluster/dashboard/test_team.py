@@ -228,11 +228,40 @@ def test_a_manager_that_is_cut_off_makes_way(lab: Lab, browser: Browser) -> None
     wait_until(lambda: lab.nodes["m1"].flota("node", "ls", check=False).count("Reachable") == 2, "m1 is back")
 
 
+class Counting:
+    """The log page of a service that counts."""
+
+    def __init__(self, lab: Lab, page: Page) -> None:
+        self.page = page
+        script = "while :; do echo $((n += 1)); sleep 0.3; done"
+        lab.nodes["m2"].flota("service", "create", "-d", "--name=counter", "--constraint=node.role==worker",
+                              "busybox:latest", "sh", "-c", script)  # fmt: skip
+        wait_until(lambda: page.goto("/services/counter/logs").ok, "the dashboard knows the service")
+        page.wait_for_selector("#lines li span")
+
+    def numbers(self) -> list[int]:
+        return [int(text) for text in self.page.locator("#lines li > span").all_inner_texts()]
+
+    def goes_on(self) -> None:
+        """More lines come, and none is missing or doubled."""
+        self.page.locator("#lines li > span").nth(len(self.numbers()) + 20).wait_for(timeout=120_000)
+        numbers = self.numbers()
+        assert numbers == list(range(1, len(numbers) + 1))
+
+
 def test_a_session_holds_on_whichever_manager_lives(lab: Lab, browser: Browser) -> None:
     page = enter(browser, invite(lab, "max", "--role", "operator"))
     page.goto("/services/shop_mail")
+    logs = Counting(lab, page.context.new_page())
+    listed = lab.nodes["m2"].flota("node", "ls", "--format", "{{.ManagerStatus}} {{.Hostname}}")
+    if (leader := re.findall(r"Leader (\w+)", listed)[0]) != "m2":
+        lab.kill(leader)
+        logs.goes_on()
+        lab.start(leader)
+        wait_until(lambda: lab.nodes[leader].flota("node", "ls", check=False).count("Reachable") == 2, "it is back")
     # The front door has stayed with it since m1 was cut off.
     lab.kill("m2")
+    logs.goes_on()
     expect(page.locator("#lost")).to_be_hidden()
     other = page.context.new_page()
     wait_until(lambda: other.goto("/").status == 200 and not other.locator("#stale").count(), "another one serves")
@@ -243,3 +272,15 @@ def test_a_session_holds_on_whichever_manager_lives(lab: Lab, browser: Browser) 
     lab.kill("m1")
     wait_until(lambda: other.goto("/").status == 200 and other.locator("#stale").count(), "the last one serves")
     expect(other.locator("#stale")).to_contain_text("This may be old")
+    for path in ("/services/shop_web", "/stacks/shop", "/nodes/w1", "/resources/volumes"):
+        other.goto(path)
+        expect(other.locator("#stale")).to_contain_text("This may be old")
+    expect(logs.page.locator("#told")).to_contain_text("The connection is lost", timeout=120_000)
+    assert logs.numbers()[0] == 1, "the lines stay"
+    lab.start("m1")
+    logs.goes_on()
+    lab.kill("m1")
+    wait_until(lambda: other.goto("/").status == 200 and other.locator("#stale").count(), "the quorum is lost again")
+    other.get_by_role("button", name="Log out").click()
+    expect(other.get_by_role("alert")).to_contain_text("This browser is logged out")
+    assert page.context.cookies() == []

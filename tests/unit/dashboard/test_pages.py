@@ -4,6 +4,10 @@ import asyncio
 import json
 import re
 
+import pytest
+
+from flota.dashboard import serving
+from flota.dashboard.cluster import Tables
 from flota.v1.control_pb2 import UpdateNodeRequest
 from flota.v1.logs_pb2 import LogContext, LogMessage, LogStream, SubscribeLogsMessage
 from flota.v1.types_pb2 import NodeAvailability, NodeRole
@@ -201,6 +205,28 @@ async def test_a_page_is_not_told_what_it_shows(site: Site) -> None:
 def _paused(site: Site) -> UpdateNodeRequest:
     node = site.daemon.cluster.node("w2")
     return UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=node.spec)
+
+
+async def test_before_the_first_state_nothing_is_missing_or_fine(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.create("web")
+    known, site.cluster.tables = site.cluster.tables, Tables()
+    with monkeypatch.context() as patched:
+        patched.setattr(serving, "_FIRST_STATE_SECONDS", 0)
+        for path in ("/", "/services/web", f"/enter/{site.server.app[serving.VISITORS].new_link()}"):
+            assert "The cluster does not answer" in await site.get(path, 503)
+    early = asyncio.create_task(site.get("/services/web"))
+    await site.get("/assets/none/none", 404)
+    site.cluster.tables = known
+    site.cluster.touch()
+    assert "web.1" in await early
+
+
+async def test_a_page_that_needs_the_managers_is_told_when_they_do_not_answer(site: Site) -> None:
+    await site.create("web")
+    async with site.client.get(site.url("/services/web/placement"), headers={"Accept": "text/event-stream"}) as answer:
+        await asyncio.to_thread(site.daemon.run, site.daemon._server.stop(0))
+        while (line := await answer.content.readline()) != b"event: unanswered\n":
+            assert line, "the stream has ended"
 
 
 async def test_without_an_answer_pages_say_what_was_known(site: Site) -> None:

@@ -41,4 +41,4 @@ def test_a_volume_has_one_row_with_its_copies_move_and_backups() -> None:
 def test_the_overview_names_what_is_behind() -> None:
     homes = [home("db", "w1", copy_trouble="w2 is down"), home("fine", "w1")]
     storage = Storage(homes, [BackupStatus(target="nas", overdue=True), BackupStatus(volume="fine", target="nas")])
-    assert [alert[1:] for alert in storage_alerts(storage)] == [("db", "copy behind"), ("The swarm", "backup overdue")]
+    assert [alert[2:] for alert in storage_alerts(storage)] == [("db", "copy behind"), ("The swarm", "backup overdue")]

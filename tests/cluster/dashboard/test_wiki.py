@@ -1,0 +1,174 @@
+"""Volumes, backups, runs, commits and a silent node in the browser, and what `doctor` says of the route.
+
+The tests share a lab, and follow each other.
+"""
+
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, Page, expect
+
+from flota.lab import Lab
+from tests.cluster.dashboard import team, wiki
+from tests.cluster.dashboard.scene import check_legible, chromium
+from tests.cluster.following.repository import Repository
+from tests.cluster.waiting import wait_until
+
+pytestmark = [pytest.mark.xdist_group("dashboard-wiki"), pytest.mark.soak]
+expect.set_options(timeout=60_000)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("wiki")
+
+
+@pytest.fixture(scope="module")
+def lab() -> Iterator[Lab]:
+    with team.lab_with_doors(managers=1, workers=2) as lab:
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def root(lab: Lab) -> str:
+    return team.give_route(lab)
+
+
+@pytest.fixture(scope="module")
+def repository(lab: Lab, folder: Path) -> Repository:
+    return wiki.follow(lab, folder)
+
+
+@pytest.fixture(scope="module")
+def browser(lab: Lab, root: str, repository: Repository) -> Iterator[Browser]:
+    with chromium(*team.resolving(lab, "m1")) as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def operator(lab: Lab, browser: Browser) -> Page:
+    """On a phone, in the dark."""
+    return team.enter(browser, team.invite(lab, "otto", "--role=operator", "--stack=wiki"), width=375, theme="dark")
+
+
+@pytest.fixture(scope="module")
+def viewer(lab: Lab, browser: Browser) -> Page:
+    page = team.enter(browser, team.invite(lab, "vera", "--role=viewer"))
+    expect(page.locator(".summary")).to_contain_text("Everything runs")
+    return page
+
+
+def test_a_volume_has_its_home_copy_and_backups(operator: Page, viewer: Page, folder: Path) -> None:
+    operator.goto("/resources/volumes")
+    expect(operator.locator("[data-label=Node]")).to_contain_text("home")
+    expect(operator.locator("[data-label=Copies]")).to_contain_text(re.compile("w[12]"))
+    check_legible(operator)
+    tab = operator.get_by_role("navigation", name="Kinds").get_by_role("link", name="Backups")
+    expect(tab).to_be_in_viewport(ratio=0.9)
+    tab.click()
+    operator.get_by_role("button", name="Back up now").click()
+    expect(operator.locator("[data-label=Size]")).to_have_text("3 MB")
+    operator.get_by_role("link", name="wiki_data").click()
+    expect(operator.locator("tbody tr")).to_contain_text("manual")
+    check_legible(operator)
+
+    (folder / "nas").rename(folder / "away")
+    operator.goto("/resources/backups")
+    operator.get_by_role("button", name="Back up now").click()
+    expect(viewer.locator(".summary.bad h1")).to_have_text("1 backup needs attention")
+    viewer.locator(".alerts a").click()
+    expect(viewer.locator("[data-label=State]")).to_contain_text("is missing")
+    expect(viewer.locator("main button")).to_have_count(0)
+    viewer.goto("/services/wiki_db")
+    expect(viewer.locator(".facts")).to_contain_text("backup to nas failed last good one")
+    (folder / "away").rename(folder / "nas")
+    operator.get_by_role("button", name="Back up now").click()
+    expect(viewer.locator(".facts")).to_contain_text("backup to nas ok")
+
+
+def test_runs_have_their_results_and_logs(operator: Page) -> None:
+    operator.goto("/services/wiki_export")
+    newest = operator.locator("#runs tbody tr").first
+    for run in ("manual-1 succeeded", "manual-2 failed (3)", "manual-3 succeeded"):
+        operator.get_by_role("button", name="Run now").click()
+        expect(newest).to_contain_text(run)
+        expect(newest.locator("[data-label=Duration]")).to_have_text(re.compile(r"\ds"))
+        check_legible(operator)
+    operator.locator("#runs tr", has_text="manual-2").get_by_role("link", name="Log").click()
+    expect(operator.locator("#lines .err")).to_contain_text("no room on /export")
+
+
+def test_a_commit_that_fails_is_told_from_the_one_that_runs(
+    operator: Page, viewer: Page, repository: Repository
+) -> None:
+    good = repository.git("rev-parse", "HEAD")[:10]
+    viewer.goto("/")
+    bad = repository.commit({"compose.yml": "services: ["})
+    expect(viewer.locator(".summary.bad h1")).to_have_text("1 stack needs attention")
+    viewer.locator(".alerts a").click()
+    expect(viewer.locator("#git")).to_contain_text(re.compile(f"Runs\\s*commit {good}.*Commit {bad} failed", re.DOTALL))
+    for path in ("/stacks", "/stacks/wiki"):
+        operator.goto(path)
+        expect(operator.locator(".trouble")).to_contain_text(f"Commit {bad} failed")
+        check_legible(operator)
+    operator.get_by_role("link", name="Edit").click()
+    expect(operator.locator("#followed")).to_contain_text("its next commit undoes")
+    mended = repository.commit({"compose.yml": wiki.COMPOSE})
+    expect(viewer.locator("#git.ok")).to_contain_text(mended)
+
+
+def test_usage_survives_a_restart_of_the_dashboard(lab: Lab, root: str, viewer: Page) -> None:
+    m1, line = lab.nodes["m1"], viewer.locator(".plot", has_text="Memory").locator(".line")
+    viewer.goto("/services/wiki_db")
+    expect(line).to_have_attribute("d", re.compile("(L.*){8}"))
+    # Another port needs another process.
+    m1.flota("swarm", "update", "--dashboard", "8444")
+    wait_until(lambda: "8444" in m1.exec(["ss", "-ltn"]).stdout, "the new process listens")
+    wait_until(lambda: viewer.goto("/services/wiki_db").ok, "it answers")
+    assert line.get_attribute("d").count("L") >= 7
+
+
+def test_doctor_and_status_say_why_the_route_does_not_answer(lab: Lab, root: str) -> None:
+    m1 = lab.nodes["m1"]
+
+    def both_say(text: str) -> bool:
+        return all(text in m1.flota(command, check=False) for command in ("status", "doctor"))
+
+    def nft(rules: str) -> None:
+        subprocess.run(["nsenter", f"--target={m1.pid}", "--net", "nft", rules], check=True)
+
+    assert "dashboard" not in m1.flota("status")
+    rule = f"ip saddr {lab.nodes['w1'].address} tcp dport 8443-8444 reject with tcp reset"
+    nft(f"table inet wall {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
+    wait_until(lambda: team.ask(lab, root, team.HOST) == 503, "w1 reaches no manager")
+    wait_until(lambda: both_say(f"https://{team.HOST} answers 503 on w1"), "that is reported")
+    nft("delete table inet wall")
+    wait_until(lambda: "dashboard" not in m1.flota("status", check=False), "the report ends without a visitor")
+
+
+def test_a_silent_node_with_a_volume(lab: Lab, operator: Page, viewer: Page) -> None:
+    viewer.goto("/services/wiki_db")
+    home = viewer.locator("#tasks [data-label=Node]").inner_text()
+    lab.kill(home)
+    expect(viewer.locator("#tasks")).to_contain_text("the only writer of volume wiki_data")
+    expect(viewer.locator("#tasks [data-label=Memory]")).to_have_text("–")
+    expect(viewer.locator(".facts")).to_contain_text("flota volume promote wiki_data")
+    for path, text in (("/", "last heard"), ("/nodes", "last heard"), (f"/nodes/{home}", "It is silent"),
+                       ("/resources/volumes", "node down"), ("/services/wiki_db", "node is silent")):  # fmt: skip
+        operator.goto(path)
+        expect(operator.locator("main")).to_contain_text(text)
+        check_legible(operator)
+    lab.nodes["m1"].flota("volume", "promote", "wiki_data")
+    expect(viewer.locator("h1")).to_contain_text("Running")
+    expect(viewer.locator(".facts")).to_contain_text(f"has its home on {'w2' if home == 'w1' else 'w1'}")
+    assert operator.errors == []
+
+
+def test_a_route_without_a_certificate_is_reported(lab: Lab, root: str) -> None:
+    m1 = lab.nodes["m1"]
+    m1.flota("dashboard", "--route", "admin.elsewhere.test")
+    for command in ("status", "doctor"):
+        assert "https://admin.elsewhere.test does not answer: it has no certificate" in m1.flota(command, check=False)
