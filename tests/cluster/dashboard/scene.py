@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -102,7 +101,7 @@ def dashboard(host: str) -> Iterator[str]:
 def chromium(*arguments: str) -> Iterator[Browser]:
     """Debian's, without a window."""
     require("chromium")
-    path = shutil.which("chromium")
+    path = Path(__file__).with_name("steady_chromium.py")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=path, args=(*_ARGUMENTS, *arguments))
         try:
@@ -127,8 +126,7 @@ def new_page(browser: Browser, base: str, *, theme: Theme = "light", width: int 
     page.errors = errors  # type: ignore[attr-defined]
 
     def note(said: ConsoleMessage) -> None:
-        # Chromium drops its connections whenever another lab adds an interface to this machine; pages reconnect.
-        if said.type in ("error", "warning") and "ERR_NETWORK_CHANGED" not in said.text:
+        if said.type in ("error", "warning"):
             errors.append(f"{said.text} ({said.location['url']})")
 
     page.on("console", note)

@@ -121,10 +121,10 @@ def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser
              "--replicas", "0", "--mount", "type=bind,src=/etc,dst=/x", "busybox:latest")  # fmt: skip
     wait_until(lambda: "Restart" in offered(page, "/services/shop_held"), "the page knows the service")
     assert "Take the newest image" not in offered(page, "/services/shop_held")
+    assert "CheckChanges" not in m1.flota("audit"), "looking at a page is no attempt that was refused"
     page.goto("/services/shop_web")
     m1.flota("user", "update", "otto", "--role", "viewer")
     expect(page.locator("h1")).to_have_text("Log in to flota")
-    assert "CheckChanges" not in m1.flota("audit"), "looking at a page is no attempt that was refused"
 
 
 def test_an_operator_aborts_one_canary_and_promotes_the_next(lab: Lab, root: str, browser: Browser) -> None:
