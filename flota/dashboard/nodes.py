@@ -64,6 +64,7 @@ async def node(request: web.Request) -> web.StreamResponse:
             "charts": charts(app[FIGURES].points(found.id, far), time.time(), far),
             "far": far,
             "status": app[CLUSTER].tables.nodes[found.id].status.message,
+            "homes": sorted(home.name for home in app[CLUSTER].storage.homes if home.node_id == found.id),
             "waits": await silent_waits(request, found.cells),
         }
 

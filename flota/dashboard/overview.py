@@ -75,7 +75,7 @@ def storage_alerts(storage: Storage) -> list[Alert]:
     """Copies that are behind, backups that have failed or are overdue, and stacks that lack their newest commit."""
     behind = (home.name for home in storage.homes if home.copy_trouble)
     backups = ((one.volume or "The swarm", backup_state(one)) for one in storage.backups if trouble(one))
-    stacks = ((name, following(one)) for name, one in storage.followed.items())
+    stacks = ((name, following(one)) for name, one in sorted(storage.followed.items()))
     return [
         *(Alert("volume", "/resources/volumes", name, "copy behind") for name in behind),
         *(Alert("backup", "/resources/backups", name, f"backup {state}") for name, state in backups),

@@ -48,6 +48,9 @@ async def service(request: web.Request) -> web.StreamResponse:
         spec, names = stored.spec, {node.id: node.name for node in app[PICTURES].nodes(tables)}
         since = 0.0 if found.tone == "bad" and found.has_crashed else now - FRESH_SECONDS
         crash = details.last_crash(tasks, since, should_run=not may_end(stored))
+        if found.is_scheduled and found.tone == "ok" and not stored.schedule_status.HasField("active"):
+            # Its last run has not failed; the table of runs has the earlier ones.
+            crash = None
         if crash is not None and crash.task_id not in lines:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_PATIENCE):

@@ -273,7 +273,6 @@ async def placement(request: web.Request) -> web.StreamResponse:
         return {
             "service": found,
             "questions": questions,
-            "filters": FILTERS,
             "decisions": sorted(decisions, key=lambda each: natural(each[0])),
         }
 

@@ -8,6 +8,7 @@ if (location.pathname.startsWith("/enter/")) history.replaceState(null, "", "/")
 const live = $("#live");
 let stream = null;
 let lostSince = 0;
+let isSending = false;
 const morphing = {
   morphStyle: "outerHTML",
   ignoreActiveValue: true,
@@ -45,7 +46,7 @@ function follow() {
     $("#unanswered span").textContent = JSON.parse(event.data);
     $("#unanswered").hidden = false;
   });
-  stream.addEventListener("gone", () => location.reload());
+  stream.addEventListener("gone", reload);
   stream.onerror = () => {
     lostSince ||= Date.now();
     if (Date.now() - lostSince > 1500) $("#lost").hidden = false;
@@ -55,14 +56,16 @@ function follow() {
     reloadIfLoggedOut();
   };
 }
+// Not while a form is on its way: its answer says what has happened.
+function reload() { if (!isSending) location.reload(); }
 // A session that is over has a page that says so.
 function reloadIfLoggedOut() {
-  fetch("/search?q=").then((answer) => { if (answer.status === 401) location.reload(); }, () => {});
+  fetch("/search?q=").then((answer) => { if (answer.status === 401) reload(); }, () => {});
 }
 function rest() { if (stream) { stream.close(); stream = null; } }
 document.addEventListener("visibilitychange", () => (document.hidden ? rest() : follow()));
 addEventListener("pagehide", rest);
-addEventListener("pageshow", follow);
+addEventListener("pageshow", () => { isSending = false; follow(); });
 
 // --- times as people say them ---
 function tellTimes() {
@@ -158,7 +161,10 @@ $("#theme")?.addEventListener("click", () => {
 document.addEventListener("submit", (event) => {
   const form = event.target;
   const question = form.dataset.ask;
-  if (!question) return;
+  if (!question) {
+    isSending ||= form.method === "post";
+    return;
+  }
   event.preventDefault();
   const ask = $("#ask");
   $("#ask-text").textContent = question;
@@ -167,7 +173,8 @@ document.addEventListener("submit", (event) => {
   // A copy: while the question is open, an update of the page can make the form one for something else.
   const asked = form.cloneNode(true);
   asked.hidden = true;
-  ask.onclose = () => { if (ask.returnValue === "yes") document.body.appendChild(asked).submit(); };
+  delete asked.dataset.ask;
+  ask.onclose = () => { if (ask.returnValue === "yes") document.body.appendChild(asked).requestSubmit(); };
 });
 document.addEventListener("click", async (event) => {
   const step = event.target.closest("[data-step]");

@@ -97,6 +97,7 @@ def test_runs_have_their_results_and_logs(operator: Page) -> None:
         expect(newest).to_contain_text(run)
         expect(newest.locator("[data-label=Duration]")).to_have_text(re.compile(r"\ds"))
         check_legible(operator)
+    expect(operator.locator("#crash")).to_have_count(0)
     operator.locator("#runs tr", has_text="manual-2").get_by_role("link", name="Log").click()
     expect(operator.locator("#lines .err")).to_contain_text("no room on /export")
 
@@ -149,7 +150,7 @@ def test_doctor_and_status_say_why_the_route_does_not_answer(lab: Lab, root: str
     wait_until(lambda: "dashboard" not in m1.flota("status", check=False), "the report ends without a visitor")
 
 
-def test_a_silent_node_with_a_volume(lab: Lab, operator: Page, viewer: Page) -> None:
+def test_a_silent_node_with_a_volume(lab: Lab, browser: Browser, operator: Page, viewer: Page) -> None:
     viewer.goto("/services/wiki_db")
     home = viewer.locator("#tasks [data-label=Node]").inner_text()
     lab.kill(home)
@@ -161,6 +162,15 @@ def test_a_silent_node_with_a_volume(lab: Lab, operator: Page, viewer: Page) -> 
         operator.goto(path)
         expect(operator.locator("main")).to_contain_text(text)
         check_legible(operator)
+    operator.get_by_role("link", name="Why?").click()
+    expect(operator.locator(".matrix .no", has_text="wiki_data").first).to_be_attached()
+    admin = team.enter(browser, team.invite(lab, "ada", "--role=admin"))
+    admin.goto(f"/nodes/{home}")
+    admin.get_by_role("button", name="Remove").click()
+    expect(admin.locator("#ask")).to_contain_text("stay on it, and their tasks wait: wiki_data")
+    admin.get_by_role("button", name="Yes").click()
+    expect(admin.locator("#notes")).to_contain_text(f"{home} is removed")
+    expect(viewer.locator(".facts")).to_contain_text("node removed")
     lab.nodes["m1"].flota("volume", "promote", "wiki_data")
     expect(viewer.locator("h1")).to_contain_text("Running")
     expect(viewer.locator(".facts")).to_contain_text(f"has its home on {'w2' if home == 'w1' else 'w1'}")
