@@ -37,7 +37,7 @@ async def of_this_node(session: Session, sizes: bool = False, name: str = "") ->
     """This node's volumes with all details; only those called `name`, if given."""
     from flota.v1.local_pb2 import ListVolumesRequest
 
-    session.require_one_node("choose one with --filter node=NODE")
+    session.require_one_node("say which with --node")
     answer = await session.agent.ListVolumes(ListVolumesRequest(sizes=sizes, names=[name] if name else ()))
     hostname = (await session.info()).description.hostname
     return [Placed(volume, hostname, asked=True) for volume in answer.volumes]

@@ -64,6 +64,8 @@ async def save(session: Session, file: Path) -> None:
     """Write a backup to `file`, and print a line about it. Raises CommandFailed."""
     from flota.v1.control_pb2 import CreateBackupRequest
 
+    if session.remote:
+        raise CommandFailed("a backup has the swarm's root key, which no user gets: flota -H ssh://MANAGER ...")
     with replacing(file) as output:
         async for message in session.control.CreateBackup(CreateBackupRequest()):
             output.write(message.data)

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from flota.cli import completion, volume_homes, volumes
+from flota.cli.failures import BadFlag
 from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
@@ -42,11 +43,12 @@ _LOCAL_PATIENCE = 2.0
     ],
 )
 @click.option("--here", is_flag=True, help="Only this node, even if no manager answers.")
+@click.option("--node", default="", metavar="NODE", help="Only this node's volumes.", shell_complete=completion.nodes)
 @filter_option(*_FILTERS)
 @format_option
 @quiet_option("Print only names.")
 @talks
-async def ls(session: Session, here: bool, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
+async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
     """List the named volumes of all nodes; on a worker, only its own.
 
     HOME is the node of a volume with one writer, COPIES the nodes that have a copy, and its age.
@@ -54,6 +56,8 @@ async def ls(session: Session, here: bool, filters: tuple[str, ...], form: str |
     Some data comes from the nodes themselves: for --filter dangling, and sizes, links and mountpoints in --format. If a
     node does not answer, these show N/A, and none of its volumes pass the filter.
     """
+    if here and node:
+        raise BadFlag("--here cannot be combined with --node")
     wanted = Filters(filters, _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
     from flota.client.human import natural
@@ -63,7 +67,9 @@ async def ls(session: Session, here: bool, filters: tuple[str, ...], form: str |
     if here:
         there = await volumes.of_this_node(session, sizes)
     else:
+        node_id = (await lookup.node(session, node)).id if node else ""
         there = [one for one in await volumes.of_all_nodes(session) if _may_pass(one, wanted)]
+        there = [one for one in there if not node_id or one.node_id == node_id]
         there = await volumes.asked_of(session, there, sizes) if ask else there
     found = [one for one in there if _may_pass(one, wanted) and _passes(one, wanted)]
     found.sort(key=lambda one: (natural(one.volume.name), natural(one.node)))

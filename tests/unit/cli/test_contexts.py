@@ -315,6 +315,9 @@ def test_commands_work_or_say_that_they_are_for_a_node(flota: Flota, port: Port,
         "volume prune -f": "--node",
         "image prune -f": "--node",
         "node ps": "name a node",
+        "node handover": "flota -H ssh://NODE",
+        "volume ls --node m7": "no such node: m7",
+        f"backup create {tmp_path}/backup": "flota -H ssh://MANAGER",
     }.items():
         done = flota("-c", "prod", *command.split())
         assert (done.status, way in done.err) == (1, True), done.err

@@ -41,6 +41,8 @@ def test_ls_shows_where_they_are(volumes: Daemon, flota: Flota) -> None:
     ]
     assert flota("volume", "ls", "-q").lines == ["data", "scratch"]
     assert flota("volume", "ls", "--filter", "node=w1", "--format", '{{.Name}} {{.Label "of"}}').lines == ["data w1"]
+    assert flota("volume", "ls", "--node", "w1", "--format", "{{.Name}} {{.Node}}").lines == ["data w1"]
+    assert flota("volume", "ls", "--node", "w1", "--here").status == 125
     assert volumes.node_volumes.asked == [], "what every manager knows is asked of no node"
     done = flota("volume", "ls", "--filter", "dangling=maybe")
     assert (done.status, done.err.startswith("flota: invalid --filter 'dangling=maybe'")) == (125, True)
