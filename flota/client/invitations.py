@@ -41,19 +41,32 @@ class Invitation(NamedTuple):
 
 async def accept(invitation: Invitation) -> tuple[User, Credentials]:
     """Use the invitation up. Raises ClientError."""
+    from flota.rpc.auth.tokens import JoinToken, joiner_certificate
+
+    certificate, key = joiner_certificate(JoinToken(invitation.digest, invitation.secret))
+    root = await _root(invitation.managers, invitation.digest, certificate, key)
+    invited = Credentials(root, certificate, key)
+    try:
+        return await _accept_at(invitation.managers, invited, invitation.secret)
+    except Unavailable:
+        # The one that answered first may be cut off from the others.
+        for manager in invitation.managers if invitation.managers[1:] else ():
+            with suppress(Unavailable, Forbidden):
+                return await _accept_at([manager], invited, invitation.secret)
+        raise
+
+
+async def _accept_at(managers: Sequence[str], invited: Credentials, secret: str) -> tuple[User, Credentials]:
     import grpc
 
     from flota.client.session import failure_of
     from flota.rpc.auth.key_requests import create_request
-    from flota.rpc.auth.tokens import JoinToken, joiner_certificate
     from flota.rpc.channels import managers_channel
     from flota.v1.users_pb2 import AcceptInvitationRequest
     from flota.v1.users_pb2_grpc import UsersStub
 
-    certificate, key = joiner_certificate(JoinToken(invitation.digest, invitation.secret))
-    root = await _root(invitation.managers, invitation.digest, certificate, key)
     csr, own_key = create_request()
-    async with managers_channel(root, certificate, key, invitation.managers) as channel:
+    async with managers_channel(*invited, managers) as channel:
         try:
             await asyncio.wait_for(channel.channel_ready(), _PATIENCE)
         except TimeoutError:
@@ -63,10 +76,9 @@ async def accept(invitation: Invitation) -> tuple[User, Credentials]:
                 "wrong. Ask for another (flota user invite)"
             ) from None
         try:
-            request = AcceptInvitationRequest(secret=invitation.secret, csr=csr)
-            answer = await UsersStub(channel).AcceptInvitation(request)
+            answer = await UsersStub(channel).AcceptInvitation(AcceptInvitationRequest(secret=secret, csr=csr))
         except grpc.aio.AioRpcError as error:
-            raise failure_of(error, TCP + ",".join(invitation.managers)) from None
+            raise failure_of(error, TCP + ",".join(managers)) from None
     return answer.user, Credentials(answer.root, answer.certificate, own_key)
 
 

@@ -25,6 +25,7 @@ from flota.manager.ca import rotation
 from flota.manager.ca.certificates import Signer
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.key_requests import create_request, request_for
+from flota.rpc.errors import Unavailable
 from flota.rpc.servers import node_server
 from flota.rpc.staleness import mark_stale
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
@@ -140,17 +141,24 @@ def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, po
             mark_stale("no leader")
             return ListNetworksResponse()
 
+    class CutOffUsers(users_pb2_grpc.UsersServicer):
+        async def AcceptInvitation(self, request, context):
+            raise Unavailable("no quorum")
+
+        GetCaller = AcceptInvitation
+
     async def start():
         trust = ClusterTrust(port.daemon.cluster.store, port.cluster.root_ca.certificate)
         server = node_server(Identity(port.directory), trust, cut_off)
         control_pb2_grpc.add_ControlServicer_to_server(CutOff(), server)
+        users_pb2_grpc.add_UsersServicer_to_server(CutOffUsers(), server)
         await server.start()
         return server
 
-    joined(flota, port)
     cut_off = free_address()
     server = port.daemon.run(start())
     try:
+        assert flota("context", "add", "ann", invited(flota, port), f"tcp://{cut_off}").status == 0
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
         assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q") != Ran(0, "", "")
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{free_address()}")))
