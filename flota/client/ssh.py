@@ -8,8 +8,10 @@ A machine keeps its name and host key when it moves to another swarm, so each sa
 from __future__ import annotations
 
 import asyncio
+import os
 import shlex
 import shutil
+import signal
 import sys
 import tempfile
 from asyncio.subprocess import PIPE, Process, SubprocessStreamProtocol
@@ -95,9 +97,20 @@ class _Link:
         return self._last_line.removeprefix("flota: ") or "ssh ended without an answer"
 
     async def close(self) -> None:
+        """Ends the process even when cancelled."""
+        ending = asyncio.create_task(self._end())
+        try:
+            await asyncio.shield(ending)
+        finally:
+            await ending
+
+    async def _end(self) -> None:
         self.writer.close()
-        with suppress(ProcessLookupError):
-            self._process.terminate()
+        # The process's `terminate` and the transport's `close` poll it. When that reaps it before asyncio's watcher
+        # does, the watcher complains on standard error.
+        if self._process.returncode is None:
+            with suppress(ProcessLookupError):
+                os.kill(self._process.pid, signal.SIGTERM)
         # The process counts as ended only when its pipes are closed, and with ControlPersist another one holds them.
         for number in (1, 2):
             if (pipe := self._transport.get_pipe_transport(number)) is not None:

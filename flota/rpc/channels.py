@@ -43,6 +43,9 @@ KEEPALIVE: list[tuple[str, int]] = [
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
 ]
+# Those five seconds rest on Linux's TCP_USER_TIMEOUT. This is for users on other systems, and for a manager whose
+# process hangs while its kernel acknowledges packets; gRPC's default is a minute.
+_UNANSWERED_PING = ("grpc.http2.ping_timeout_ms", 15_000)
 
 
 def local_channel(
@@ -84,7 +87,9 @@ def managers_channel(
 ) -> grpc.aio.Channel:
     """A user's channel to the first of these managers (host:port) that answers, then to another when it is lost."""
     credentials = grpc.ssl_channel_credentials(root_pem, key_pem, certificate_pem)
-    return _secure(_any_of(addresses) if addresses[1:] else addresses[0], credentials, interceptors)
+    if not addresses[1:]:
+        return _secure(addresses[0], credentials, interceptors)
+    return _secure(_any_of(addresses), credentials, interceptors, more=[_UNANSWERED_PING])
 
 
 def _any_of(addresses: Sequence[str]) -> str:
@@ -112,6 +117,7 @@ def _secure(
     credentials: grpc.ChannelCredentials,
     interceptors: Sequence[grpc.aio.ClientInterceptor] = (),
     name: str = MANAGER_NAME,
+    more: Sequence[tuple[str, int]] = (),
 ) -> grpc.aio.Channel:
-    options = [*_OPTIONS, _FAR, *KEEPALIVE, ("grpc.ssl_target_name_override", name)]
+    options = [*_OPTIONS, _FAR, *KEEPALIVE, *more, ("grpc.ssl_target_name_override", name)]
     return grpc.aio.secure_channel(address, credentials, options=options, interceptors=interceptors or None)

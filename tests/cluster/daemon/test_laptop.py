@@ -83,6 +83,9 @@ def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab],
         assert certificate.read_bytes() != before
         wait_until(lambda: flota("-c", "ann", "logs", "--raw", "web") == "hello", "the service logs")
         assert "busybox" in flota("-c", "ann", "image", "ls", "--node", "m2")
+        # Before the leader dies with its last second of records.
+        audit = ("audit", "--user", "ann", "--format", "{{.Call}}")
+        wait_until(lambda: {"AcceptInvitation", "RenewCertificate"} <= set(m2.flota(*audit).split()), "the records")
 
         laptop.servers["m1"].close()
         lab.kill("m1")
@@ -92,5 +95,3 @@ def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab],
         stored = tmp_path / "home/flota/contexts/ann/context.json"
         stored.write_text(stored.read_text().replace(m3.address, m1.address, 1))
         wait_until(lambda: "manager m1 is unreachable" in flota("-c", "ann", "status"), "status names the dead one")
-    calls = m2.flota("audit", "--user", "ann", "--format", "{{.Call}}").split()
-    assert {"AcceptInvitation", "RenewCertificate"} <= set(calls)

@@ -153,6 +153,18 @@ def test_a_login_without_an_end_is_given_up(flota: Flota, tmp_path: Path, monkey
     assert (done.status, "Cannot connect over SSH to a: no answer" in done.err) == (1, True)
 
 
+async def test_only_asyncio_reaps_ssh(monkeypatch) -> None:
+    """Else it prints "Unknown child process" now and then."""
+    link = await ssh._Link.start("a", ["sleep", "60"])
+    polls = []
+    monkeypatch.setattr(subprocess.Popen, "poll", lambda process: polls.append(process))
+    closing = asyncio.create_task(link.close())
+    await asyncio.sleep(0)
+    closing.cancel()
+    await asyncio.wait([closing])
+    assert (link._process.returncode, polls) == (-signal.SIGTERM, [])
+
+
 def test_pipes_that_outlive_ssh_are_closed(managers, tmp_path: Path) -> None:
     """With ControlPersist the process that keeps the connection holds them."""
     os.mkfifo(end := tmp_path / "end")
