@@ -64,8 +64,11 @@ class OfferedSubnets:
         return is_news
 
     def _choose(self) -> bool:
-        # One node with routes to everything must not keep the others from having networks.
-        subnets = self._source.clear_of(self._taken) or self._source.clear_of(())
+        source = self._source
+        of_networks = (source.span(one) for network in self._tables.networks for one in _ranges_of(network))
+        # One node with routes to everything must not keep the others from having networks. And `bridge` needs a subnet
+        # in a pool that is full, too.
+        subnets = source.clear_of(self._taken) or source.clear_of(of_networks) or source.clear_of(())[:1]
         before, self.current = self.current, LocalSubnets(subnets=map(str, subnets))
         return self.current != before
 

@@ -18,6 +18,7 @@ import structlog
 
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from flota.specs.subnets import is_chosen
 from flota.v1.dispatcher_pb2 import AssignmentChange, LocalSubnets, NetworkPeer
 from flota.v1.ids import container_id
 from flota.v1.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED
@@ -127,6 +128,11 @@ class Bridges:
     def all(self) -> list[Network]:
         """Every network of this node alone."""
         return list(self._networks.values())
+
+    def misplaced(self) -> list[str]:
+        """Ids of those whose chosen subnet the managers do not offer (any longer)."""
+        offered = self._offered.subnets
+        return [one.id for one in self.all() if offered and is_chosen(one) and one.ipam[0].subnet not in offered]
 
     def attachments(self, task_id: str) -> list[NetworkAttachment]:
         """A task's places that are known here."""

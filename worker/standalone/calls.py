@@ -404,7 +404,8 @@ class ContainerCalls(ContainersServicer):
 
     async def ListBridges(self, request: messages.ListBridgesRequest, context: Any) -> messages.ListBridgesResponse:
         """All of them."""
-        return messages.ListBridgesResponse(networks=self._containers.standalone.bridges.all())
+        bridges = self._containers.standalone.bridges
+        return messages.ListBridgesResponse(networks=bridges.all(), misplaced=bridges.misplaced())
 
     async def CreateBridge(self, request: messages.CreateBridgeRequest, context: Any) -> messages.CreateBridgeResponse:
         """Raises AlreadyExists, InvalidArgument, ResourceExhausted."""

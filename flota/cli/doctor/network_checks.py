@@ -79,7 +79,7 @@ async def local_networks(session: Session) -> list[Finding]:
     """What is wrong with the networks of this node alone, in a swarm or not; a failure if its worker is silent."""
     try:
         status = await session.agent.Status(AgentStatusRequest(with_address_ranges=True), timeout=_LIST_LIMIT)
-        networks = (await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)).networks
+        bridges = await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)
         listed = await session.containers.ListContainers(ListContainersRequest(), timeout=_LIST_LIMIT)
     except grpc.aio.AioRpcError as error:
         if error.code() == grpc.StatusCode.UNIMPLEMENTED:
@@ -87,7 +87,7 @@ async def local_networks(session: Session) -> list[Finding]:
         what = f"the worker process does not answer: {failure_of(error, session.host)}"
         return [failure("swarm", what, "journalctl -u flota says more; systemctl restart flota stops no container")]
     used = {one.network_id for container in listed.containers for one in container.task.networks}
-    return list(subnets.of_this_node(networks, status.address_ranges, used))
+    return list(subnets.of_this_node(bridges.networks, status.address_ranges, used, bridges.misplaced))
 
 
 async def _of_this_node(session: Session) -> _Checked:

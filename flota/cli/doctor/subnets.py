@@ -33,17 +33,30 @@ def collision(cause: str, remedy: str, is_movable: bool) -> Finding:
     return (failure if is_movable else warning)(AREA, cause, remedy)
 
 
-def of_this_node(networks: Iterable[Network], address_ranges: Iterable[str], used: Container[str]) -> Iterator[Finding]:
-    """Networks of this node alone that collide with its addresses and routes. `used`: ids of those with containers."""
+def of_this_node(
+    networks: Iterable[Network], address_ranges: Iterable[str], used: Container[str], misplaced: Container[str] = ()
+) -> Iterator[Finding]:
+    """Networks of this node alone that collide with its addresses and routes, or are `misplaced` in the swarm.
+
+    `used`: ids of those with containers.
+    """
     ranges = parsed(address_ranges)
     for network in networks:
         name, found = network.spec.annotations.name, overlap(subnets_of(network), ranges)
-        if found is None or is_in_lan(network.spec) or (name == "bridge" and network.id not in used):
+        if is_in_lan(network.spec) or (name == "bridge" and network.id not in used):
+            continue
+        if found is not None:
+            subnet, why = str(found[0]), f"collides with {found[1]}, an address or route of this node"
+        elif network.id in misplaced:
+            subnet, why = (
+                network.ipam[0].subnet,
+                "is outside the swarm's pool, or collides with another node or network",
+            )
+        else:
             continue
         yield warning(
             AREA,
-            f"subnet {found[0]} of this node's network {name} collides with {found[1]}, an address or route of this "
-            "node: containers on it cannot reach machines there",
+            f"subnet {subnet} of this node's network {name} {why}: containers on it cannot reach machines there",
             "stop all containers on it, then start them: it moves by itself"
             if name == "bridge"
             else f"remove network {name}, and create it again without --subnet",

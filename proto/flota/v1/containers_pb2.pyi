@@ -1287,16 +1287,22 @@ class ListBridgesResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NETWORKS_FIELD_NUMBER: _builtins.int
+    MISPLACED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def networks(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.Network]: ...
+    @_builtins.property
+    def misplaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of those whose subnet flota has chosen, and would not choose now (LocalSubnets)."""
+
     def __init__(
         self,
         *,
         networks: _abc.Iterable[_objects_pb2.Network] | None = ...,
+        misplaced: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["networks", b"networks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["misplaced", b"misplaced", "networks", b"networks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

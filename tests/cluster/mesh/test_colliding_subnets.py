@@ -112,7 +112,8 @@ def test_bridges_avoid_other_nodes_and_come_from_a_named_pool(make_lab: Callable
     container = docker("containers/create", {"Image": "busybox", "Cmd": ["sleep", "999"]})["Id"]
     docker(f"containers/{container}/start", {})
     m1.flota("swarm", "update", "--default-addr-pool", "10.200.0.0/16")
-    wait_until(lambda: b"10.200." in (w1.disk / "flota/local-subnets/offered").read_bytes(), "the worker is told")
+    warning = "172.18.0.0/16 of this node's network bridge is outside the swarm's pool"
+    wait_until(lambda: warning in w1.flota("doctor", check=False), "doctor names the bridge", step=1)
     assert subnet("bridge") == "172.18.0.0/16", "a container is on it"
 
     lab.kill("m1")

@@ -5,7 +5,8 @@ from random import Random
 
 from flota.specs.local_subnets import Source
 from flota.specs.subnets import Pools
-from flota.v1.objects_pb2 import NodeDescription
+from flota.v1.objects_pb2 import Cluster, Network, NodeDescription
+from flota.v1.types_pb2 import IpamConfig
 from tests.unit.dispatcher.swarm import Swarm
 
 
@@ -34,3 +35,20 @@ async def test_they_avoid_what_any_node_has(swarm: Swarm) -> None:
     await first_is("10.255.0.0/20")
     await w2.heartbeat(NodeDescription(address_ranges=["172.0.0.0/8", "192.0.0.0/8", "10.0.0.0/8", "100.0.0.0/8"]))
     await first_is("172.17.0.0/16")
+
+
+async def test_they_avoid_the_swarms_networks_until_the_pool_is_full(swarm: Swarm) -> None:
+    def name_pool(cluster: Cluster) -> None:
+        cluster.address_pools[:], cluster.has_named_pools = ["10.200.0.0/23"], True
+
+    w1 = await (await swarm.node("w1")).connect()
+
+    async def offered(*subnets: str) -> None:
+        await w1.until(lambda: tuple(w1.sessions[-1].local_subnets.subnets) == subnets)
+
+    await swarm.change("c1", name_pool, "clusters")
+    await offered("10.200.1.0/24", "10.200.0.0/24")
+    await swarm.create(Network(id="last", ipam=[IpamConfig(subnet="10.200.1.0/24")]))
+    await offered("10.200.0.0/24")
+    await swarm.create(Network(id="first", ipam=[IpamConfig(subnet="10.200.0.0/24")]))
+    await offered("10.200.1.0/24")

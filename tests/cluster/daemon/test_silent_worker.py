@@ -1,0 +1,26 @@
+"""A worker process that lives and does not answer."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from tests.cluster.daemon.daemons import Daemon
+from tests.cluster.daemon.test_quorum import flota
+
+
+@pytest.mark.soak
+async def test_doctor_fails_and_names_it(one: Daemon) -> None:
+    async def failures() -> list[str]:
+        rows = json.loads((await flota(one, "doctor", "--format", "json")).out)
+        return [row["what"].partition(":")[0] for row in rows if row["verdict"] == "failure"]
+
+    assert "the worker process does not answer" not in await failures()
+    worker = one.child("worker")
+    assert worker
+    os.kill(worker, signal.SIGSTOP)
+    try:
+        assert "the worker process does not answer" in await failures()
+    finally:
+        os.kill(worker, signal.SIGCONT)
