@@ -82,6 +82,8 @@ def _chart(
     many, step = (FAR, FAR_STEP) if far else (NEAR, STEP)
     # In steps: between two, open pages need no update.
     now -= now % STEP
+    # A page that has waited for the managers may find a point that is newer than itself.
+    lines = {name: [point for point in line if point[0] <= now] for name, line in lines.items()}
     # Just after its start, the dashboard scales the time axis to the data it has.
     known = now - min((line[0][0] for line in (*lines.values(), beside) if line), default=now)
     span = min(many * step, max(12 * step, known))

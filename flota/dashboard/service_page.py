@@ -79,6 +79,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "volumes": [row for row in volume_rows(cluster) if found.name in row.users] if details.mounts(spec) else [],
             "git": from_git and following(from_git),
             "schedule": schedule_facts(stored),
+            "next_run": seconds_of(stored.schedule_status.next_at),
             "runs": runs(stored, tasks),
             "charts": [
                 *(request_charts(figures.requests(found.id, far), now, far) if addresses else ()),

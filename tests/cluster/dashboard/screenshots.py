@@ -60,6 +60,8 @@ def pictures(page: Page, browser: Browser, folder: Path) -> None:
 def team_pictures(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
     """Those at the dashboard's route."""
     operator = team.enter(browser, team.invite(lab, "ben", "--role=operator", "--stack=shop"), height=860)
+    expect(operator.locator(".own")).to_contain_text("shop_site", timeout=60_000)
+    expect(operator.locator(".summary")).to_contain_text("Everything runs", timeout=60_000)
     take(operator, browser, folder / "operator.webp")
     admin = team.enter(browser, team.invite(lab, "ann", "--role=admin"), height=1000)
     admin.goto("/services/shop_site")
@@ -92,11 +94,11 @@ def wiki_pictures(lab: Lab, browser: Browser, scratch: Path, folder: Path) -> No
     m1.flota("volume", "backup", "create", "wiki_data")
     for _ in range(3):
         m1.flota("service", "run", "wiki_export", check=False)
-    page = team.enter(browser, team.invite(lab, "dan", "--role=operator", "--stack=wiki"), height=760)
+    page = team.enter(browser, team.invite(lab, "dan", "--role=operator", "--stack=wiki"), height=530)
     page.goto("/services/wiki_export")
     expect(page.locator("#runs .state.ok")).to_have_count(2, timeout=60_000)
     take(page, browser, folder / "runs.webp")
-    page.set_viewport_size({"width": 1440, "height": 1000})
+    page.set_viewport_size({"width": 1440, "height": 1020})
     page.goto("/services/wiki_db")
     expect(page.locator(".facts")).to_contain_text("copy on", timeout=60_000)
     lab.kill(page.locator("#tasks [data-label=Node]").inner_text())
@@ -108,10 +110,10 @@ def main(folder: Path) -> None:
     """Make them all."""
     with tempfile.TemporaryDirectory() as scratch, team.lab_with_doors(managers=3, workers=2) as lab:
         deploy(lab, Path(scratch))
-        team.add_site(lab)
         root = team.give_route(lab)
         with dashboard(lab.nodes["m1"].host) as link, chromium(*team.resolving(lab, "m1")) as browser:
             pictures(visit(browser, link, height=860), browser, folder)
+            team.add_site(lab)
             team_pictures(lab, root, browser, folder)
             wiki_pictures(lab, browser, Path(scratch), folder)
 

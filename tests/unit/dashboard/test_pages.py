@@ -109,6 +109,14 @@ async def test_a_stack_is_planned_then_deployed_brought_back_and_removed(site: S
     await site.until(lambda: not site.cluster.tables.services)
 
 
+async def test_a_plan_names_a_network_that_a_service_joins(site: Site) -> None:
+    await site.post("/deploy", name="shop", text=SHOP)
+    await site.until(lambda: site.running("shop_web") == 2)
+    text = SHOP.replace("    deploy", "    networks: [default, inner]\n    deploy") + "networks: {inner: {}}\n"
+    page = await site.post("/plan", name="shop", text=text)
+    assert re.search(r"<dt>networks.shop_inner</dt>\s*<dd><ins>added", page)
+
+
 async def test_only_the_plan_that_was_shown_is_deployed(site: Site) -> None:
     def digest(page: str) -> str:
         return page.partition('name="plan" value="')[2].partition('"')[0]

@@ -97,6 +97,12 @@ def test_filters_that_refuse_are_steps_of_a_funnel() -> None:
     assert asked.fits == 1
 
 
+def test_a_chart_ends_now_and_gives_no_old_value_as_current() -> None:
+    memory = charts([(995.0, Used(0, 1000)), (1005.0, Used(0, 2000))], 1001.0, far=False)[1].curves[0]
+    assert (memory.now, memory.path.split()[-2]) == ("1 kB", "L600")
+    assert charts([(900.0, Used(0, 1000))], 1001.0, far=False)[1].curves[0].now == "–"
+
+
 def test_lines_are_rings() -> None:
     line = Line(4, 1.0)
     for now in range(10):

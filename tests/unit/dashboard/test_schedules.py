@@ -13,6 +13,7 @@ async def test_a_scheduled_job_shows_its_runs_and_can_be_run(site):
     assert "Everything runs" in await site.get("/")
     page = await site.get("/services/report")
     assert ("0 3 29 2 * (UTC)" in page, "-02-29T03:00:00Z" in page) == (True, True)
+    assert "-02-29 03:00 UTC" in page
     assert "A run of report has started" in await site.post("/services/report/run")
     await site.until(lambda: site.cluster.tables.tasks)
     assert "manual-1" in await site.get("/services/report")
