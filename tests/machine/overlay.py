@@ -14,6 +14,8 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
 
+from flota.overlay.wireguard.keys import SESSION_LIFE
+from flota.v1.node_reach import tunnel_address_of
 from tests.cluster import waiting
 from tests.cluster.overlay import machines as nodes
 from tests.machine.telling import end, must, say, tried
@@ -49,6 +51,7 @@ nodes.run.__kwdefaults__ = {"check": True, "timeout": 20.0 * SLOWER}
 
 from tests.cluster.overlay import test_encryption as encryption  # noqa: E402 - with the patience from above
 from tests.cluster.overlay import test_publish as publish  # noqa: E402
+from tests.cluster.overlay import test_tunnels as tunnels  # noqa: E402
 
 SERVER = """
 import socket
@@ -87,6 +90,25 @@ def not_encrypted() -> None:
     with made() as found:
         encryption.test_what_is_not_encrypted_does_not_get_in(found)
     must("a plain VXLAN packet does not get in", True)
+
+
+def between_nodes() -> None:
+    with made(3) as found:
+        here, there, _ = found.nodes
+        there.sh("nft 'add table inet wall; add chain inet wall in { type filter hook input priority 0; }'")
+        there.sh("nft 'add rule inet wall in iifname eth0 udp dport 4789 drop'")
+        tunnels.connect(found, are_open=True)
+        tunnels.passes(here, tunnels.A, "10.90.1.3", 1370)
+        tunnels.passes(here, tunnels.A, "10.90.2.3", 1290)
+        must("full-size packets pass, by the kernel's device", "fl-wg_" in here.sh("ip link show type wireguard"))
+        direct = f"{tunnel_address_of(there.node_id)}/32"
+        wait_until(lambda: direct in here.sh("wg show all allowed-ips"), "a tunnel of their own")
+        there.sh(f"nft 'add rule inet wall in iifname eth0 ip saddr {here.address} udp dport 51822 drop'")
+        began = time.monotonic()
+        wait_until(lambda: direct not in here.sh("wg show all allowed-ips"), "the end that hears gives up")
+        tunnels.passes(here, tunnels.A, "10.90.1.3", 1370)
+        took = time.monotonic() - began
+        must("blocked one way, the relay takes over before the session ends", took < SESSION_LIFE / 2, f"{took:.0f} s")
 
 
 class _Without:
@@ -166,6 +188,7 @@ def sctp() -> None:
 def main() -> int:
     tried("an encrypted network over the kernel's WireGuard", on_the_wire)
     tried("what is not encrypted", not_encrypted)
+    tried("tunnels between nodes", between_nodes)
     tried("a published port by the kernel's SCTP", sctp)
     tried("keys are replaced under load", rotation)
     tried("throughput beside wireguard-go", both)
