@@ -66,6 +66,10 @@ def mishaps(typed: Typing, machines: Machines) -> None:
     typed.say("\n# Of users with a certificate only an admin adds a machine.")
     expect(ann(f"! flota -c operator node add --package {next_file} {w1}"), "needs the role admin")
     worker.inside("test", "!", "-e", "/var/lib/flota/upgrade")
+    typed.say("# The command is killed while apt works, and run again at once.")
+    pid = ann(f"flota -c admin node add {w1} >/dev/null 2>&1 & echo $!").strip()
+    wait("apt is at work", lambda: bool(worker.inside("pgrep", "-x", "dpkg")), 120)
+    laptop.inside("kill", pid)
     while_leader_fails(typed, laptop, managers, f"flota -c admin node add {w1}", "joining")
 
     typed.say("\n# No package has apt remove another; the way back from one that fails halfway.")

@@ -2,6 +2,9 @@
 set -u
 fail() { echo "$*" >&2; exit 1; }
 file=$1
+# This goes on when the user interrupts the command, and may still run when they try again.
+exec 9<"${file%/*}"
+flock 9
 [ "$(sha256sum <"$file.part" | cut -c1-64)" = "$2" ] || { rm -f "$file.part"; fail "the package arrived damaged"; }
 # Under another name until it is installed: the next run takes a kept package for an installed one.
 new=${file%/*}/new.deb
@@ -13,7 +16,7 @@ log=/var/log/flota-install.log
 apt_get() {
   tries=0
   # On a fresh machine apt is often at work by itself.
-  until apt-get -o DPkg::Lock::Timeout=300 "$@" >"$log" 2>&1; do
+  until apt-get -o DPkg::Lock::Timeout=300 "$@" >"$log" 2>&1 9<&-; do
     grep -q "Could not get lock" "$log" && [ $tries -lt 60 ] || return 1
     tries=$((tries + 1)); sleep 5
   done
