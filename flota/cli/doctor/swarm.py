@@ -193,6 +193,8 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
     told = f"{reached} of {len(managers)} managers reachable"
     if spare < 0 and len(managers) > 1:
         yield failure("managers", f"{told}: the quorum is lost", NO_LEADER)
+    elif reached == len(managers) == 2:
+        yield failure("managers", f"{told}: neither may fail", "promote a third node, or demote one of them")
     elif spare == 0 and len(managers) > 1:
         yield failure("managers", f"{told}: no other may fail", "bring one back, or promote another node")
     elif len(managers) > 1 and len(managers) % 2 == 0:

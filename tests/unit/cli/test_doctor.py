@@ -147,6 +147,7 @@ def manager(
     [
         ([manager("a"), manager("b"), manager("c")], []),
         ([manager("a")], [("warning", "managers", "only one: if it fails, the swarm cannot be changed")]),
+        ([manager("a"), manager("b")], [("failure", "managers", "2 of 2 managers reachable: neither may fail")]),
         ([manager("a"), manager("b"), manager("c"), manager("d")],
          [("warning", "managers", "4 of 4 managers reachable; an even number is no safer than one less")]),
         ([manager("a"), manager("b"), manager("c", False, NodeState.NODE_STATE_DOWN)],
