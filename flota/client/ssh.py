@@ -1,7 +1,7 @@
 """Reaches a manager's socket through the user's own `ssh`, with its configuration and agent.
 
-On the manager, `flota dial-stdio` joins its standard input and output to the daemon's socket. Here a socket in a
-private directory stands in for that one; each connection to it is one `ssh` to the first manager that answers.
+On the manager, `flota dial-stdio` joins its standard input and output to the daemon's socket. Here a private
+socket stands in for that one; each connection to it is one `ssh` to the first manager that answers.
 A machine keeps its name and host key when it moves to another swarm, so each says which swarm it is in.
 """
 
@@ -10,21 +10,29 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
-import shutil
 import signal
 import sys
-import tempfile
 from asyncio.subprocess import PIPE, Process, SubprocessStreamProtocol
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
+from flota.client import private_socket
 from flota.client.addresses import BEAT, BEAT_SECONDS, GREETING, WITHOUT_LEADER, parts_of
 from flota.client.errors import Unavailable
 
 # The daemon's socket is root's. `sh -c`, because the user's shell may be any.
 _SCRIPT = 'if [ "$(id -u)" = 0 ]; then exec flota dial-stdio "$@"; else exec sudo -n flota dial-stdio "$@"; fi'
 # A manager that loses power is noticed within about ten seconds.
-_OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3", "RemoteCommand=none")
+_OPTIONS = ("ConnectTimeout=10", "ServerAliveInterval=3", "ServerAliveCountMax=3")
+# Whatever the user's configuration says, ssh runs flota's command, in the foreground and with its input. OpenSSH before
+# 8.7 lacks the last three. A list of them in IgnoreUnknown would replace the user's own list.
+_AS_A_PIPE = (
+    "IgnoreUnknown=*",
+    "RemoteCommand=none",
+    "SessionType=default",
+    "StdinNull=no",
+    "ForkAfterAuthentication=no",
+)
 # Seconds after which the next manager is tried as well.
 _HEAD_START = 0.7
 # Seconds for which a manager with a leader is waited for when one without has answered.
@@ -41,7 +49,7 @@ _CHUNK = 1 << 18
 def ssh_command(machine: str, options: Sequence[str] = ()) -> list[str]:
     """`ssh` to [USER@]HOST[:PORT] without a terminal; append the remote command. Raises InvalidInput."""
     user, host, port = parts_of(machine)
-    command = ["ssh", "-T", *(word for option in (*options, *_OPTIONS) for word in ("-o", option))]
+    command = ["ssh", "-T", *(word for option in (*options, *_OPTIONS, *_AS_A_PIPE) for word in ("-o", option))]
     return [*command, *(["-l", user] if user else []), *(["-p", str(port)] if port else []), "--", host.strip("[]")]
 
 
@@ -135,7 +143,8 @@ class Tunnel:
         self.swarm = swarm
         self._machines = list(machines)
         self._may_ask = may_ask
-        self._directory = self.socket = self.machine = ""
+        self.socket = self.machine = ""
+        self._listening = ExitStack()
         self._unused: _Link | None = None
         self._server: asyncio.Server | None = None
         self._relays: set[asyncio.Task[None]] = set()
@@ -143,9 +152,8 @@ class Tunnel:
     async def open(self) -> None:
         """Raises Unavailable, with each manager's reason."""
         self._unused = await self._dial(self._may_ask)
-        self._directory = tempfile.mkdtemp(prefix="flota-ssh-")
-        self.socket = f"{self._directory}/sock"
-        self._server = await asyncio.start_unix_server(self._accept, self.socket)
+        listener, self.socket = private_socket.listen(self._listening)
+        self._server = await asyncio.start_unix_server(self._accept, sock=listener)
 
     async def close(self) -> None:
         if self._server is not None:
@@ -155,8 +163,7 @@ class Tunnel:
         await asyncio.gather(*self._relays, return_exceptions=True)
         if self._unused is not None:
             await self._unused.close()
-        if self._directory:
-            shutil.rmtree(self._directory, ignore_errors=True)
+        self._listening.close()
 
     async def prepare_another(self) -> bool:
         """Whether a manager with a leader answers; the next connection goes to it."""

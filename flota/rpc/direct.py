@@ -7,9 +7,9 @@ change nothing. The framing is that of RFC 9113 (HTTP/2), RFC 7541 (HPACK) and g
 
 import socket
 
-_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_DATA, _HEADERS, _SETTINGS, _PING, _WINDOW_UPDATE = 0, 1, 4, 6, 8
-_END_STREAM = _ACK = 1
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+_DATA, _HEADERS, SETTINGS, PING, _WINDOW_UPDATE = 0, 1, 4, 6, 8
+_END_STREAM = ACK = 1
 _END_HEADERS, _PADDED, _PRIORITY = 4, 8, 32
 _HEADER_TABLE_SIZE, _INITIAL_WINDOW_SIZE = 1, 4
 _STREAM = 1
@@ -39,7 +39,7 @@ def read(path: str, method: str, request: bytes, timeout: float | None = None) -
         return None
 
 
-def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     if len(payload) > _LARGEST_FRAME:
         raise _GiveUp
     return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
@@ -53,11 +53,11 @@ def _call(method: str, request: bytes) -> bytes:
     settings = _HEADER_TABLE_SIZE.to_bytes(2) + bytes(4) + _INITIAL_WINDOW_SIZE.to_bytes(2) + _WINDOW.to_bytes(4)
     return b"".join(
         (
-            _PREFACE,
-            _frame(_SETTINGS, 0, 0, settings),
-            _frame(_WINDOW_UPDATE, 0, 0, _WINDOW.to_bytes(4)),
-            _frame(_HEADERS, _END_HEADERS, _STREAM, headers.encode("ascii")),
-            _frame(_DATA, _END_STREAM, _STREAM, b"\0" + len(request).to_bytes(4) + request),
+            PREFACE,
+            frame(SETTINGS, 0, 0, settings),
+            frame(_WINDOW_UPDATE, 0, 0, _WINDOW.to_bytes(4)),
+            frame(_HEADERS, _END_HEADERS, _STREAM, headers.encode("ascii")),
+            frame(_DATA, _END_STREAM, _STREAM, b"\0" + len(request).to_bytes(4) + request),
         )
     )
 
@@ -79,9 +79,9 @@ def _answer(connection: socket.socket) -> bytes:
             elif kind == _HEADERS and flags & _END_HEADERS:
                 if flags & _END_STREAM:
                     break
-            elif kind in (_SETTINGS, _PING):
-                if not flags & _ACK:
-                    connection.sendall(_frame(kind, _ACK, 0, payload if kind == _PING else b""))
+            elif kind in (SETTINGS, PING):
+                if not flags & ACK:
+                    connection.sendall(frame(kind, ACK, 0, payload if kind == PING else b""))
             elif kind != _WINDOW_UPDATE:
                 raise _GiveUp
     trailers = _fields(payload)

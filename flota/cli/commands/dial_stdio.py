@@ -13,7 +13,7 @@ import click
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
 from flota.client.addresses import BEAT, BEAT_SECONDS, DEFAULT_HOST, GREETING, WITHOUT_LEADER, socket_path
-from flota.rpc import direct
+from flota.rpc import direct, liveness
 from flota.rpc.wire import values_of
 
 _CHUNK = 1 << 18
@@ -23,27 +23,43 @@ _CLUSTER_ID = 3
 _PATIENCE = 20.0
 # Seconds for an answer through the leader.
 _ELECTION = 3.0
+# Seconds of silence after which a process counts as hanging: as for a user's connection over TLS.
+_HANGING = 15.0
 _SILENT = "its daemon does not answer"
 
 
 @click.command("dial-stdio", cls=Command, hidden=True)
-@click.option("--manager", is_flag=True, help="Fail unless this machine is a running manager.")
+@click.option("--manager", is_flag=True, help="Only while this machine is a running manager.")
 @click.pass_context
 def dial_stdio(ctx: click.Context, manager: bool) -> None:
     """Join standard input and output to the socket of this machine's daemon, whichever context is in use."""
     path = socket_path(ctx.find_root().obj.host or os.environ.get("FLOTA_HOST") or DEFAULT_HOST)
     with _connected(path, _SILENT) as daemon:
+        stopped = threading.Event()
         if manager:
-            _connected(os.path.join(os.path.dirname(path), "manager.sock"), "it is not a running manager").close()
+            # The client has other managers to go to.
+            managers_path = os.path.join(os.path.dirname(path), "manager.sock")
+            for watched in (_connected(managers_path, "it is not a running manager"), _connected(path, _SILENT)):
+                threading.Thread(target=_watch, args=(watched, daemon, stopped), daemon=True).start()
         greeting = GREETING + _swarm_of(path) + (WITHOUT_LEADER if manager and not _has_leader(path) else b"")
         with suppress(ConnectionError), open(1, "wb", closefd=False) as output:
             output.write(greeting + b"\n")
             output.flush()
-            threading.Thread(target=_send_input, args=(daemon,), daemon=True).start()
+            threading.Thread(target=_send_input, args=(daemon, stopped), daemon=True).start()
             os.write(2, BEAT)
             while data := _receive(daemon):
                 output.write(data)
                 output.flush()
+
+
+def _watch(watched: socket.socket, daemon: socket.socket, stopped: threading.Event) -> None:
+    try:
+        liveness.until_gone(watched, _HANGING)
+    except TimeoutError:
+        with suppress(OSError):
+            daemon.shutdown(socket.SHUT_RDWR)
+    # Answers may still be on their way, such as that to the manager's own demotion.
+    stopped.set()
 
 
 def _receive(daemon: socket.socket) -> bytes:
@@ -74,10 +90,10 @@ def _connected(path: str, otherwise: str) -> socket.socket:
     return connection
 
 
-def _send_input(daemon: socket.socket) -> None:
+def _send_input(daemon: socket.socket, stopped: threading.Event) -> None:
     with suppress(OSError):
         try:
-            while data := os.read(0, _CHUNK):
+            while (data := os.read(0, _CHUNK)) and not stopped.is_set():
                 daemon.sendall(data)
         finally:
             daemon.shutdown(socket.SHUT_RDWR)

@@ -5,10 +5,13 @@ The ssh of these tests is a script that runs `flota dial-stdio` for the daemon i
 
 import asyncio
 import os
+import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -19,6 +22,8 @@ from flota.client.choice import DEFAULT_HOST, choose
 from flota.client.reconnect import until_true
 from flota.client.session import connect
 from flota.lab.machine import environment
+from flota.rpc import liveness
+from flota.rpc.servers import local_server
 from flota.rpc.staleness import mark_stale, stale_reason
 from flota.v1.control_pb2 import GetClusterRequest
 from tests.unit.cli.conftest import Flota, Ran
@@ -144,6 +149,75 @@ def test_a_silent_connection_is_left_though_ssh_keeps_it(managers, tmp_path: Pat
 
     monkeypatch.setattr(ssh, "_MISSED_BEATS", 2)
     asyncio.run(work())
+
+
+def test_a_machine_is_left_when_its_manager_stops(managers, tmp_path: Path, monkeypatch) -> None:
+    """As after a demotion: its daemon goes on answering."""
+    monkeypatch.setattr(ssh, "_HEAD_START", 60.0)
+
+    async def work() -> None:
+        manager = local_server(tmp_path / "a/manager.sock")
+        await manager.start()
+        async with asyncio.timeout(60), connect("ssh://a,b") as session:
+
+            async def is_at_b(hear) -> bool:
+                await session.control.GetCluster(GetClusterRequest())
+                return session.tunnel.machine == "b"
+
+            assert not await is_at_b(None)
+            await manager.stop(600)
+            await until_true(session, is_at_b)
+
+    asyncio.run(work())
+
+
+async def test_a_process_hangs_only_when_it_is_silent(tmp_path: Path) -> None:
+    def watch(name: str) -> None:
+        connection = socket.socket(socket.AF_UNIX)
+        connection.connect(str(tmp_path / name))
+        liveness.until_gone(connection, 1.0)
+
+    with socket.socket(socket.AF_UNIX) as frozen, ThreadPoolExecutor() as threads:
+        frozen.bind(str(tmp_path / "frozen"))
+        frozen.listen()
+        busy = local_server(tmp_path / "busy")
+        await busy.start()
+        watching = threads.submit(watch, "busy")
+        try:
+            # These block the loop of the busy one.
+            for _ in range(3):
+                with pytest.raises(TimeoutError):
+                    watch("frozen")
+            assert not watching.done()
+        finally:
+            await busy.stop(0)
+        watching.result()
+
+
+def test_a_killed_command_leaves_no_files(managers, tmp_path: Path) -> None:
+    (temporary := tmp_path / "t").mkdir()
+    code = (
+        "import asyncio, os\nfrom flota.client.session import connect\nasync def main():\n"
+        " async with connect('ssh://a') as session:\n  await session.info()\n  os.kill(os.getpid(), 9)\n"
+        "asyncio.run(main())"
+    )
+    done = subprocess.run([sys.executable, "-c", code], env=os.environ | {"TMPDIR": str(temporary)}, check=False)
+    assert (done.returncode, list(temporary.iterdir())) == (-signal.SIGKILL, [])
+
+
+def test_other_systems_get_a_socket_with_a_name(flota: Flota, managers, monkeypatch) -> None:
+    monkeypatch.delattr(os, "O_PATH")
+    assert flota("-H", "ssh://a", "whoami").status == 0
+
+
+@pytest.mark.needs("ssh")
+def test_the_users_configuration_does_not_keep_ssh_from_being_a_pipe(tmp_path: Path) -> None:
+    (tmp_path / "own").write_text(
+        "IgnoreUnknown UseKeychain\nUseKeychain yes\nStdinNull yes\nSessionType none\nForkAfterAuthentication yes\n"
+    )
+    command = [str(shutil.which("ssh", path=os.defpath)), "-G", "-F", tmp_path / "own", *ssh.ssh_command("a")[1:]]
+    settings = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert {"stdinnull no", "sessiontype default", "forkafterauthentication no"} <= set(settings)
 
 
 def test_a_login_without_an_end_is_given_up(flota: Flota, tmp_path: Path, monkeypatch) -> None:

@@ -1,0 +1,44 @@
+"""Tells when the process of a gRPC server on this machine ends or hangs, without loading gRPC.
+
+Every HTTP/2 server acknowledges a SETTINGS frame (RFC 9113, section 6.5.3), and gRPC does so in threads of its own: a
+busy event loop is not taken for dead. Pings would do, but gRPC's servers close a connection that sends many.
+"""
+
+import select
+import socket
+
+from flota.rpc.direct import ACK, PING, PREFACE, SETTINGS, frame
+
+_GOAWAY = 7
+# Seconds between two questions.
+_PAUSE = 1.0
+
+
+def until_gone(connection: socket.socket, patience: float) -> None:
+    """Returns when the server stops. Raises TimeoutError after `patience` seconds of silence. Closes the socket."""
+    question = frame(SETTINGS, 0, 0, b"")
+    with connection:
+        connection.settimeout(patience)
+        try:
+            connection.sendall(PREFACE + question)
+            while True:
+                head = _exactly(connection, 9)
+                payload, kind, flags = _exactly(connection, int.from_bytes(head[:3])), head[3], head[4]
+                if kind == _GOAWAY:
+                    # The server waits for its connections to close.
+                    return
+                if kind in (SETTINGS, PING) and not flags & ACK:
+                    connection.sendall(frame(kind, ACK, 0, payload if kind == PING else b""))
+                if not select.select([connection], [], [], _PAUSE)[0]:
+                    connection.sendall(question)
+        except ConnectionError:
+            return
+
+
+def _exactly(connection: socket.socket, count: int) -> bytes:
+    data = b""
+    while len(data) < count:
+        if not (more := connection.recv(count - len(data))):
+            raise ConnectionResetError
+        data += more
+    return data
