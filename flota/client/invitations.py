@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from flota.client.addresses import TCP, address_of, machines_of, parts_of
 from flota.client.credentials import Credentials
-from flota.client.errors import Forbidden, InvalidInput, Refused, Unavailable
+from flota.client.errors import ClientError, Forbidden, InvalidInput, Refused, Unavailable
 
 if TYPE_CHECKING:
     from flota.v1.users_pb2 import User
@@ -48,12 +48,19 @@ async def accept(invitation: Invitation) -> tuple[User, Credentials]:
     invited = Credentials(root, certificate, key)
     try:
         return await _accept_at(invitation.managers, invited, invitation.secret)
-    except Unavailable:
-        # The one that answered first may be cut off from the others.
-        for manager in invitation.managers if invitation.managers[1:] else ():
-            with suppress(Unavailable, Forbidden):
-                return await _accept_at([manager], invited, invitation.secret)
-        raise
+    except Unavailable as error:
+        failure: ClientError = error
+    # The one that answered first may be cut off from the others.
+    for manager in invitation.managers if invitation.managers[1:] else ():
+        try:
+            # A dead manager must not be taken for one that refuses.
+            await _root([manager], invitation.digest, certificate, key)
+            return await _accept_at([manager], invited, invitation.secret)
+        except Forbidden as refusal:
+            failure = refusal
+        except (Unavailable, Refused):
+            continue
+    raise failure
 
 
 async def _accept_at(managers: Sequence[str], invited: Credentials, secret: str) -> tuple[User, Credentials]:

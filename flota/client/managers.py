@@ -11,20 +11,24 @@ from flota.client.credentials import Credentials
 from flota.client.staleness import PROBE
 from flota.rpc.channels import managers_channel
 from flota.rpc.staleness import stale_reason
+from flota.rpc.trailers import ANSWERED_KEY, has_trailer
 from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.control_pb2_grpc import ControlStub
 
 # Seconds for an answer; a manager waits three for an election.
 _PATIENCE = 5.0
+_SILENCE = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 async def has_leader(channel: grpc.aio.Channel) -> bool | None:
-    """Of the manager at the other end; None when the call fails."""
+    """Of the manager at the other end; None when it does not answer."""
     call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_PATIENCE, metadata=(PROBE,))
     try:
         await call
-    except grpc.aio.AioRpcError:
-        return None
+    except grpc.aio.AioRpcError as error:
+        # One that is cut off refuses a user whom it has not heard of; one that was demoted refuses everybody.
+        is_silent = error.code() in _SILENCE and not has_trailer(error.trailing_metadata(), ANSWERED_KEY)
+        return None if is_silent else False
     return not stale_reason(await call.trailing_metadata())
 
 

@@ -27,8 +27,8 @@ _PATIENCE = 5.0
 _WARNING = 14 * 86400
 
 
-async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, warn: Callable[[str], None]) -> None:
-    """Runs beside the other calls of a session."""
+async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, warn: Callable[[str], None]) -> bool:
+    """Runs beside the other calls of a session. True if the certificate stays one of a replaced root."""
     import grpc
 
     from flota.v1.users_pb2 import GetCallerRequest
@@ -38,15 +38,17 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
         answer = await users.GetCaller(request, timeout=_PATIENCE)
     except grpc.aio.AioRpcError:
         # The command's own calls report it; managers of earlier releases renew nothing.
-        return
+        return False
     if target.credentials or answer.user.fixed_end or not os.access(target.certificates, os.W_OK):
         _warn_of_end(target, answer, warn)
-        return
+        return answer.former_root
+    is_former = answer.former_root
     try:
         if answer.root != own.root:
             contexts.replace_file(target.certificates / "ca.pem", answer.root)
         if answer.renew:
             await _renew(users, target, own)
+            is_former = False
         learned = tuple(TCP + manager for manager in answer.managers)
         if target.context is not None and learned and learned != target.context.learned:
             contexts.save(contexts.load(target.context.name)._replace(learned=learned))
@@ -54,6 +56,7 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
         if answer.renew:
             why = error.details() if isinstance(error, grpc.aio.AioRpcError) else error
             warn(f"your certificate is due for renewal, which failed: {why}")
+    return is_former
 
 
 async def _renew(users: UsersAsyncStub, target: Target, own: Credentials) -> None:

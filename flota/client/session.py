@@ -9,7 +9,7 @@ import functools
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, cast
 
 from flota.client.addresses import DEFAULT_HOST, SSH, TCP, address_of, machines_of, socket_path
@@ -58,6 +58,8 @@ _ERRORS: dict[str, type[ClientError]] = {
 }
 # Seconds between two searches for a manager that has a leader.
 _SEARCH_PAUSE = 2.0
+# Seconds between two looks at the certificate of a command that runs on, such as the dashboard.
+_RENEWAL_PAUSE = 300.0
 
 
 def _ignore(text: str) -> None:
@@ -90,6 +92,7 @@ class Session:
         self._was_stale = False
         self._search: asyncio.Task[None] | None = None
         self._searched_at = 0.0
+        self._renewal: asyncio.Task[bool] | None = None
         # Calls may still use them.
         self._former_channels: list[grpc.aio.Channel] = []
 
@@ -106,10 +109,10 @@ class Session:
             if self.remote:
                 root, certificate, key = self.credentials
                 addresses = self._managers or machines_of(self.host)
-                self._channel = managers_channel(root, certificate, key, addresses, [ages, IdempotentCreates()])
+                self._channel = managers_channel(root, certificate, key, addresses, [IdempotentCreates(), ages])
             else:
                 socket = self.host if self.tunnel is None else f"unix://{self.tunnel.socket}"
-                self._channel = local_channel(socket, [ages, IdempotentCreates()])
+                self._channel = local_channel(socket, [IdempotentCreates(), ages])
         return self._channel
 
     def _report_stale(self, reason: str) -> None:
@@ -186,6 +189,7 @@ class Session:
 
     def doubt_manager(self) -> None:
         """After a failed call: if its manager is cut off, later ones go to another as soon as that is found."""
+        self._take_renewed_files()
         is_searching = self._search is not None and not self._search.done()
         if self._has_choice and not is_searching and time.monotonic() > self._searched_at + _SEARCH_PAUSE:
             import asyncio
@@ -206,6 +210,32 @@ class Session:
                 self._managers = found
                 self._connect_anew()
         self._searched_at = time.monotonic()
+
+    def renew(self) -> asyncio.Task[bool]:
+        """Renews a `remote` user's certificate if it is due. Gives True if it stays one of a replaced root."""
+        import asyncio
+
+        from flota.client.renewal import keep_current
+
+        async def once(warn: Callable[[str], None]) -> bool:
+            is_former = await keep_current(self.users, self.target, self.credentials, warn)
+            self._take_renewed_files()
+            return is_former
+
+        if self._renewal is None or self._renewal.done():
+            self._renewal = asyncio.create_task(once(self.warn if self._renewal is None else _ignore))
+        return self._renewal
+
+    def _take_renewed_files(self) -> None:
+        """Whichever command has renewed them. With another key they are another user's, or for another swarm."""
+        if self.remote and not self.target.credentials:
+            from flota.client.credentials import read
+
+            with suppress(ClientError):
+                stored = read(self.target.certificates, self.host)
+                if stored != self.credentials and stored.key == self.credentials.key and all(stored):
+                    self.credentials = stored
+                    self._connect_anew()
 
     def _connect_anew(self) -> None:
         self._former_channels.append(self.channel)
@@ -351,11 +381,11 @@ class Session:
 
     async def close(self) -> None:
         """Close the channel, if there is one."""
-        if self._search is not None:
+        for task in filter(None, (self._renewal, self._search)):
             import asyncio
 
-            self._search.cancel()
-            await asyncio.wait([self._search])
+            task.cancel()
+            await asyncio.wait([task])
         for channel in (*self._former_channels, self._channel):
             if channel is not None:
                 await channel.close()
@@ -372,6 +402,9 @@ async def connect(
 ) -> AsyncIterator[Session]:
     """A session with `host`, or where the command line would go. A failed call leaves the block as a ClientError."""
     session = Session(target_of(host) if isinstance(host, str) else host, consistency, warn, on_stale)
+    if session.remote:
+        # Else gRPC prints a line of its own for each failed handshake.
+        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     try:
         await session.open()
         with session.typed_errors():
@@ -389,9 +422,12 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
         return
     import asyncio
 
-    from flota.client.renewal import keep_current
+    async def again_and_again() -> None:
+        while True:
+            await asyncio.sleep(_RENEWAL_PAUSE)
+            await session.renew()
 
-    renewal = asyncio.create_task(keep_current(session.users, session.target, session.credentials, session.warn))
+    renewal, later = session.renew(), asyncio.create_task(again_and_again())
     try:
         yield
     except Exception:
@@ -401,8 +437,8 @@ async def _kept_current(session: Session) -> AsyncIterator[None]:
     else:
         await renewal
     finally:
-        renewal.cancel()
-        await asyncio.gather(renewal, return_exceptions=True)
+        later.cancel()
+        await asyncio.gather(later, return_exceptions=True)
 
 
 def unreachable(host: str) -> ClientError | None:
@@ -440,7 +476,11 @@ def failure_of(error: grpc.aio.AioRpcError, host: str) -> ClientError:
     """The typed error for a failed call."""
     import grpc
 
+    from flota.rpc.idempotency import LOST
+
     details = error.details() or error.code().name.lower().replace("_", " ")
+    if details.startswith(LOST):
+        return Unavailable(f"{LOST} to {host}{details.removeprefix(LOST)}")
     if error.code() == grpc.StatusCode.UNAVAILABLE and _never_connected(details):
         if host.startswith(TCP) and "verify" in details.lower():
             why = "it is of another swarm, or the swarm's root was replaced twice since your certificate was last used"

@@ -17,16 +17,20 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
+from flota.rpc.errors import Undecided
 from flota.rpc.trailers import ANSWERED_KEY, UNDECIDED_KEY, has_trailer
 from flota.v1.ids import ID_LENGTH, base36, new_id
 
 # In a create's metadata.
 IDEMPOTENCY_KEY = "flota-repeat-key"
-# Seconds for which a lost create is retried: an election takes about one, a restarted process some.
+# How the details of a change begin whose connection broke.
+LOST = "Lost the connection"
+# Seconds for which a create is retried once its loss is noticed: an election takes about one, a restarted process some.
 _PATIENCE = 5.0
 _PAUSE = 0.1
 # The calls about stacks create a run.
 _WITH_KEY = tuple(f"/flota.v1.Control/{call}" for call in ("Create", "ApplyStack", "RollbackStack", "RemoveStack"))
+_QUESTIONS = ("Get", "List", "Info", "Status", "Inspect", "Explain", "Plan", "Check", "Resolve", "Measure", "Top")
 _current: ContextVar[str] = ContextVar("repeat key", default="")
 
 
@@ -46,7 +50,7 @@ def id_for(request: Message, otherwise: Callable[[], str]) -> str:
 
 
 class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
-    """Adds a key to every create, and retries when its result is unknown."""
+    """Adds a key to every create, and retries when its result is unknown. A change whose connection broke says so."""
 
     async def intercept_unary_unary(
         self, continuation: Callable[[Any, Any], Any], client_call_details: Any, request: Any
@@ -55,10 +59,10 @@ class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
         method = client_call_details.method
         path = method.decode() if isinstance(method, bytes) else method
         if not path.startswith(_WITH_KEY):
-            return await continuation(client_call_details, request)
+            return await _explained(path, await continuation(client_call_details, request))
         metadata = [*(client_call_details.metadata or ()), (IDEMPOTENCY_KEY, new_id())]
         details = client_call_details._replace(metadata=grpc.aio.Metadata(*metadata))
-        limit = time.monotonic() + _PATIENCE
+        limit = 0.0
         lost: Any = None
         while True:
             call = await continuation(details, request)
@@ -66,11 +70,23 @@ class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
             if code != grpc.StatusCode.UNAVAILABLE:
                 return call
             if _may_be_done(await call.trailing_metadata(), await call.details()):
+                # Not from the first attempt: a silent manager takes longer than that to be noticed.
+                limit = limit or time.monotonic() + _PATIENCE
                 lost = call
             # A refusal says nothing about the attempt before it.
             if lost is None or time.monotonic() > limit:
-                return lost or call
+                return await _explained(path, lost or call)
             await asyncio.sleep(_PAUSE)
+
+
+async def _explained(path: str, call: Any) -> Any:
+    """`call`, unless its change was sent and nobody answered. Raises AioRpcError then."""
+    if (code := await call.code()) == grpc.StatusCode.UNAVAILABLE:
+        trailers, details = await call.trailing_metadata(), await call.details()
+        is_change = not path.rpartition("/")[2].startswith(_QUESTIONS)
+        if is_change and not has_trailer(trailers, ANSWERED_KEY) and _may_be_done(trailers, details):
+            raise grpc.aio.AioRpcError(code, grpc.aio.Metadata(), trailers, f"{LOST} ({details}). {Undecided.perhaps}")
+    return call
 
 
 def _may_be_done(trailers: Any, details: str | None) -> bool:

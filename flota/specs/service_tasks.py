@@ -160,7 +160,12 @@ def _age(task: Task) -> tuple[int, int, int]:
     return made.seconds, made.nanos, task.meta.version.index
 
 
+def is_to_restart(task: Task) -> bool:
+    """Whether the task is held back to replace one that ended by itself, however far it is prepared."""
+    is_held = task.desired_state == TaskState.TASK_STATE_READY
+    return is_held and task.restarts.attempts > 0 and not task.moves and not task.standby
+
+
 def awaits_restart(task: Task) -> bool:
     """Whether the task only waits to replace one that ended by itself. Its state READY is no good news then."""
-    waits = task.desired_state == TaskState.TASK_STATE_READY and task.status.state == TaskState.TASK_STATE_READY
-    return waits and task.restarts.attempts > 0 and not task.moves and not task.standby
+    return is_to_restart(task) and task.status.state == TaskState.TASK_STATE_READY

@@ -15,6 +15,8 @@ from flota.client import lookup
 from flota.client.nodes import change
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from flota.v1.specs_pb2 import NodeSpec
 
 
@@ -132,13 +134,23 @@ async def promote(session: Session, nodes: tuple[str, ...]) -> None:
 @talks
 async def demote(session: Session, nodes: tuple[str, ...]) -> None:
     """Make nodes workers."""
+    from flota.client.reconnect import until_answered
     from flota.v1.types_pb2 import NodeRole
+
+    may_have_left = False
 
     def apply(spec: NodeSpec) -> None:
         spec.desired_role = NodeRole.NODE_ROLE_WORKER
 
     async def one(node: str) -> str:
-        if await change(session, node, apply):
+        nonlocal may_have_left
+
+        def ask() -> Awaitable[bool]:
+            return change(session, node, apply)
+
+        if await (until_answered(session, ask) if may_have_left else ask()):
+            # It may be the manager that this command talks to.
+            may_have_left = not session.one_node
             return f"Manager {node} demoted in the swarm."
         return f"Node {node} is already a worker."
 

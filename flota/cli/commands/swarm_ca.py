@@ -69,10 +69,17 @@ async def ca(
         if bool(ca_cert) != bool(ca_key):
             raise BadFlag("--ca-cert and --ca-key must be given together")
         certificate, key = (read_content(file, "root", _TOO_LARGE) if file else b"" for file in (ca_cert, ca_key))
+        if session.remote and await session.renew() and not (await _cluster(session)).root_ca.HasField("rotation"):
+            raise CommandFailed(
+                "your own certificate is of the former root, and another rotation would lock you out: replace it first "
+                "(flota user invite, or flota user credentials)"
+            )
         await _begin(session, certificate, key, cert_expiry)
         if detach:
             return
         await _until_done(session, quiet)
+        if session.remote:
+            await session.renew()
     elif ca_cert or ca_key or cert_expiry or detach:
         raise BadFlag("--ca-cert, --ca-key, --cert-expiry and --detach are for --rotate")
     click.echo((await _cluster(session)).root_ca.certificate.decode().rstrip("\n"))

@@ -10,7 +10,7 @@ from flota.client.releases import release_facts
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
-from flota.specs.service_tasks import at_rest, awaits_restart, is_asleep
+from flota.specs.service_tasks import at_rest, awaits_restart, is_asleep, is_to_restart
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import short_name, slot_name
@@ -70,7 +70,7 @@ def _task(task: Task, names: Mapping[str, str]) -> str:
     status = task.status
     state = short_name(status.state).lower() + (", not ready" if status.unready else "")
     if short_name(task.desired_state) != short_name(status.state):
-        state += f", wanted {short_name(task.desired_state).lower()}"
+        state += ", to restart" if is_to_restart(task) else f", wanted {short_name(task.desired_state).lower()}"
     if awaits_restart(task):
         state = "restarting"
     text = status.error or (status.message if status.state == TaskState.TASK_STATE_PENDING else "")

@@ -13,7 +13,7 @@ from collections.abc import Container, Iterable, Mapping
 from flota.cli.output.tables import Column, print_rows
 from flota.client.human import capital, ellipsis, natural, short_id, short_image, since
 from flota.client.summaries import address_text, display_name, protocol_word
-from flota.specs.service_tasks import awaits_restart
+from flota.specs.service_tasks import awaits_restart, is_to_restart
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.task_states import short_name
 from flota.v1.types_pb2 import PortConfig
@@ -68,9 +68,11 @@ def print_tasks(
     for task in ordered:
         name = display_name(task, no_resolve)
         row = _row(task, no_trunc, task.id in given_up)
-        if table and awaits_restart(task):
-            # Scripts get Swarm's states.
-            row |= {"DesiredState": "Restart", "CurrentState": _restarting(task)}
+        # Scripts get Swarm's states.
+        if table and is_to_restart(task):
+            row["DesiredState"] = "Restart"
+            if awaits_restart(task):
+                row["CurrentState"] = _restarting(task)
         row["Name"] = f"{_EARLIER}{name}" if table and name == above else name
         row["Node"] = task.node_id if no_resolve else nodes.get(task.node_id, task.node_id)
         rows.append(row)

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from flota.client.errors import Missing, NotConverged
+from flota.client.errors import Missing, NotConverged, Unavailable
 from flota.client.human import since
+from flota.client.reconnect import until_answered
 from flota.specs.following import short, state_of
 from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest
 
@@ -54,16 +55,16 @@ def _indented(status: FollowStatus) -> list[str]:
 
 
 async def until_looked(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
-    """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing."""
+    """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing, Unavailable."""
     said = ""
     while True:
         try:
-            stack = (await followed(session)).get(asked.name)
-        except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.UNAVAILABLE:
-                raise
-            await asyncio.sleep(_LOOK)
-            continue
+            stack = (await until_answered(session, lambda: followed(session))).get(asked.name)
+        except Unavailable as error:
+            raise Unavailable(
+                f"the managers have accepted the request and go on with it, but do not answer now ({error}); "
+                "flota stack ls will show the outcome"
+            ) from None
         if stack is None:
             raise Missing(f"stack {asked.name} follows no repository any longer")
         status = stack.status

@@ -65,6 +65,33 @@ def test_commands_go_on_when_their_manager_is_lost(
             assert one.output.count("before") == 1
 
 
+def test_commands_go_on_when_their_manager_hangs_or_is_demoted(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+    lab = make_lab(managers=3, workers=1)
+    m1, m3 = lab.nodes["m1"], lab.nodes["m3"]
+    with laptop_of(lab, tmp_path) as laptop:
+        laptop.flota("context", "add", "ssh", "ssh://m1", "ssh://m2", "ssh://m3")
+        laptop.flota("context", "add", "tls", m3.flota("user", "invite", "ann", "--role", "admin").strip())
+        talker = ("--name", "talker", "--constraint", "node.hostname==m3", "--update-monitor", "1s")
+        m3.flota("service", "create", *talker, "busybox", "sh", "-c", "echo before; sleep 600")
+        follows = [laptop.start("-c", context, "logs", "--follow", "--raw", "talker") for context in ("ssh", "tls")]
+        wait_until(lambda: all("before" in one.output for one in follows), "the logs are followed")
+
+        def say(word: str) -> None:
+            echo = ["flota", "exec", "talker", "sh", "-c", f"echo {word} >/proc/1/fd/1"]
+            wait_until(lambda: m3.exec(echo, check=False).returncode == 0, "the task talks")
+            wait_until(lambda: all(word in one.output for one in follows), "the logs go on")
+
+        manager = (m1.run_directory / "flota/manager.pid").read_text().split()[0]
+        m1.exec(["sh", "-c", f"kill -STOP {manager}"])
+        wait_until(lambda: "Unreachable" in m3.flota("node", "ls", check=False), "m1 is missed")
+        say("frozen")
+        m1.exec(["sh", "-c", f"kill -CONT {manager}"])
+        wait_until(lambda: m3.flota("node", "ls", check=False).count("Reachable") == 2, "m1 is back")
+        assert laptop.flota("-c", "tls", "node", "demote", "m1", "m2").count("demoted") == 2
+        wait_until(lambda: m3.flota("node", "ls", "-q", "-f", "role=manager", check=False).count("\n") == 1, "m3 alone")
+        say("demoted")
+
+
 def test_contexts_outlast_a_rotation_and_a_manager(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(managers=3, workers=1)
     m1, m2, m3 = (lab.nodes[name] for name in ("m1", "m2", "m3"))

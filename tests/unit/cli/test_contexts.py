@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import errno
+import re
 import socket
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import grpc
 import pytest
 
 from flota.cli.all_nodes import ask_all
+from flota.cli.output.tasks import print_tasks
 from flota.client import contexts, credentials
 from flota.client.errors import Forbidden, Refused
 from flota.client.session import connect
@@ -25,11 +27,11 @@ from flota.manager.ca import rotation
 from flota.manager.ca.certificates import Signer
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.key_requests import create_request, request_for
-from flota.rpc.errors import Unavailable
+from flota.rpc.errors import PermissionDenied, Unavailable
 from flota.rpc.servers import node_server
 from flota.rpc.staleness import mark_stale
 from flota.v1 import control_pb2_grpc, users_pb2_grpc
-from flota.v1.control_pb2 import GetClusterResponse, ListNetworksResponse
+from flota.v1.control_pb2 import GetClusterRequest, GetClusterResponse, ListNetworksResponse
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole, TaskState
 from flota.v1.users_pb2 import RenewCertificateRequest
@@ -131,9 +133,13 @@ def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota
     assert contexts.current() == "default"
 
 
-def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, port: Port) -> None:
+def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, port: Port, monkeypatch) -> None:
+    knows_user = True
+
     class CutOff(control_pb2_grpc.ControlServicer):
         async def GetCluster(self, request, context):
+            if not knows_user:
+                raise PermissionDenied("user ann was removed")
             mark_stale("no leader")
             return GetClusterResponse()
 
@@ -158,11 +164,19 @@ def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, po
     cut_off = free_address()
     server = port.daemon.run(start())
     try:
-        assert flota("context", "add", "ann", invited(flota, port), f"tcp://{cut_off}").status == 0
+        line = invited(flota, port)
+        assert flota("context", "add", "ann", line, f"tcp://{cut_off}").status == 0
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
         assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q") != Ran(0, "", "")
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{free_address()}")))
         assert flota("-c", "ann", "network", "ls", "-q") == Ran(0, "", "flota: warning: this may be old: no leader\n")
+        knows_user = False
+        contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
+        assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q")
+        # A dead manager does not refuse an invitation; one that has a leader does.
+        monkeypatch.setattr("flota.client.invitations._PATIENCE", 1.0)
+        start_of = invited(flota, port, "ben").partition("@")[0]
+        assert "no quorum" in flota("context", "add", "ben", f"{start_of}@{cut_off},{free_address()}").err
     finally:
         port.daemon.run(server.stop(0))
 
@@ -289,6 +303,44 @@ def test_users_outlast_rotations_but_the_former_root_certifies_nobody(flota: Flo
     assert "of a root that this cluster has replaced" in role_of(flota, "forged")
     port.rotate()
     assert role_of(flota, "ann") == "ann operator []"
+
+
+def test_a_command_that_runs_on_outlasts_rotations(flota: Flota, port: Port, monkeypatch) -> None:
+    joined(flota, port)
+    monkeypatch.setattr("flota.client.session._RENEWAL_PAUSE", 0.01)
+
+    async def work() -> None:
+        async with asyncio.timeout(60), connect(target_of(context="ann")) as session:
+            for _ in range(3):
+                await session.renew()
+                before = session.credentials.certificate
+                await asyncio.to_thread(port.rotate)
+                while session.credentials.certificate == before:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            await session.control.GetCluster(GetClusterRequest())
+
+    asyncio.run(work())
+
+
+def test_a_rotation_does_not_lock_its_admin_out(flota: Flota, port: Port, monkeypatch) -> None:
+    assert flota("context", "add", "ann", invited(flota, port, "ann", "--role", "admin")).status == 0
+    [value] = flota("user", "create", "ci", "--role", "admin", "--ci", "--manager", port.address).lines
+    port.rotate()
+    monkeypatch.delenv("FLOTA_HOST")
+    monkeypatch.setenv("FLOTA_CREDENTIALS", value)
+    done = flota("swarm", "ca", "--rotate", "--detach")
+    assert (done.status, "would lock you out" in done.err, port.cluster.spec.ca.force_rotate) == (1, True, 0)
+    assert flota("-c", "ann", "swarm", "ca", "--rotate", "--detach") == Ran(0, "", "")
+    assert port.cluster.spec.ca.force_rotate == 1
+
+
+def test_a_failed_handshake_is_one_line(flota: Flota, port: Port) -> None:
+    joined(flota, port)
+    port.rotate()
+    port.rotate()
+    command = [sys.executable, "-m", "flota.cli", "-c", "ann", "service", "ls"]
+    [line] = subprocess.run(command, capture_output=True, text=True, check=False).stderr.splitlines()
+    assert "root was replaced twice" in line
 
 
 def test_ci_needs_one_variable(flota: Flota, port: Port, monkeypatch, tmp_path: Path) -> None:
@@ -424,7 +476,7 @@ def test_a_stack_is_found_although_ids_begin_with_its_name(swarm: Daemon, flota:
     assert flota("logs", "a").status == 0
 
 
-def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota) -> None:
+def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota, capsys) -> None:
     from flota.client.summaries import state_word_of, waiting_note
 
     flota("service", "create", "-d", "--name", "bad", "--restart-delay", "1h", "crash")
@@ -443,3 +495,7 @@ def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flot
     assert "(" not in for_scripts
     assert state_word_of(waiting()[0]) == "restarting"
     assert "failed" in waiting_note(waiting()[0])
+    early = deepcopy(waiting()[0])
+    early.status.state = TaskState.TASK_STATE_PREPARING
+    print_tasks([early], {})
+    assert re.search(r"Restart +Preparing", capsys.readouterr().out)

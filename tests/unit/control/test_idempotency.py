@@ -2,12 +2,14 @@
 
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
 import grpc.aio
 import pytest
 
+from flota.client.session import failure_of
 from flota.manager.control.servicer import Control
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import NoLeader, Undecided
@@ -147,6 +149,25 @@ async def test_a_client_asks_again_when_the_answer_was_lost(cluster: Cluster, co
         answer = await ControlStub(channel).CreateService(service())
     assert control.lost == 0
     assert [answer.service.id] == [one.id for one in cluster.store.services]
+
+
+async def test_a_loss_that_is_noticed_late_is_retried_too(control: Losing, socket: str, monkeypatch) -> None:
+    late = []
+    monkeypatch.setattr("flota.rpc.idempotency.time", SimpleNamespace(monotonic=lambda: 1.0 + sum(late)))
+    control.lost, control.loses = 1, lambda: late.append(17.0) or ConnectionError()
+    async with local_channel(socket, [IdempotentCreates()]) as channel:
+        await ControlStub(channel).CreateService(service())
+    assert late == [17.0]
+
+
+async def test_a_change_whose_connection_broke_is_not_called_failed(control: Losing, socket: str, monkeypatch) -> None:
+    monkeypatch.setattr("flota.rpc.idempotency._PATIENCE", 0.0)
+    control.lost, control.loses = 1000, ConnectionError
+    async with local_channel(socket, [IdempotentCreates()]) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as lost:
+            await ControlStub(channel).CreateService(service())
+    said = f"Lost the connection to tcp://m1 (Socket closed). {Undecided.perhaps}"
+    assert str(failure_of(lost.value, "tcp://m1")) == said
 
 
 async def test_a_refusal_after_an_attempt_that_may_have_worked_says_so(
