@@ -476,7 +476,7 @@ def test_a_stack_is_found_although_ids_begin_with_its_name(swarm: Daemon, flota:
     assert flota("logs", "a").status == 0
 
 
-def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota, capsys) -> None:
+def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flota, capfd) -> None:
     from flota.client.summaries import state_word_of, waiting_note
 
     flota("service", "create", "-d", "--name", "bad", "--restart-delay", "1h", "crash")
@@ -498,4 +498,4 @@ def test_the_successor_of_a_crash_is_not_just_ready(working: Daemon, flota: Flot
     early = deepcopy(waiting()[0])
     early.status.state = TaskState.TASK_STATE_PREPARING
     print_tasks([early], {})
-    assert re.search(r"Restart +Preparing", capsys.readouterr().out)
+    assert re.search(r"Restart +Preparing", capfd.readouterr().out)
