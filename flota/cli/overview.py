@@ -55,14 +55,14 @@ async def overview(session: Session) -> dict[str, Any]:
 
         doors = [node for node in nodes if node_fits(cluster.cluster.spec.front_door_constraints, node)]
         findings += [*swarm.front_door(doors, routed), *await swarm.route_findings(session, cluster.cluster, nodes)]
-    # How many managers a swarm has is its owner's choice, which `doctor` comments on; one that is missing is news.
+    # How many managers a swarm has is its owner's choice, which only `doctor` warns of.
     all_there = all(map(_is_reachable, managers))
     problems = [
         *([] if leader else [("the swarm has no leader: nothing can be changed", "bring most managers back")]),
         *(
             (f"{one.area}: {one.what}", one.advice)
             for one in findings
-            if one.verdict != "ok" and not (one.area == "managers" and all_there and "disk" not in one.what)
+            if one.verdict != "ok" and not (one.area == "managers" and all_there and one.verdict == "warning")
         ),
         *(
             (f"manager {node.description.hostname} is unreachable", f"flota node inspect {node.description.hostname}")
