@@ -12,16 +12,30 @@ from aiohttp import web
 
 from flota.client.errors import ClientError
 from flota.client.human import capital
-from flota.dashboard.pages import visitor_of
+from flota.client.session import failure_of
+from flota.dashboard.pages import CLUSTER, visitor_of
 
 _MOST_JOBS = 32
 _MOST_LINES = 200
+
+
+def reason_of(request: web.Request, error: ClientError | grpc.aio.AioRpcError) -> str:
+    """A failure, in words for a page."""
+    failure = failure_of(error, request.app[CLUSTER].session.host) if isinstance(error, grpc.aio.AioRpcError) else error
+    return str(failure).removeprefix("Error response from daemon: ")
 
 
 async def field_of(request: web.Request, name: str) -> str:
     """A field of the submitted form; empty when it is absent."""
     value = (await request.post()).get(name, "")
     return value.strip() if isinstance(value, str) else ""
+
+
+async def unsent(request: web.Request) -> dict[str, str]:
+    """For a page that turns a form away: the form's own page, and the editor's file, which nothing else has."""
+    if request.method != "POST" or request.content_type != "application/x-www-form-urlencoded":
+        return {}
+    return {"next": own_path(await field_of(request, "back")), "unsent": str((await request.post()).get("text", ""))}
 
 
 async def done(request: web.Request, text: str, back: str = "", *, tone: str = "good") -> web.StreamResponse:

@@ -114,6 +114,7 @@ class Canary(NamedTuple):
     step: int
     steps: int
     rows: list[tuple[str, str, str]]
+    attempt: int
 
 
 def canary(service: Service) -> Canary | None:
@@ -123,7 +124,7 @@ def canary(service: Service) -> Canary | None:
         return None
     rows = zip(("Requests", "Errors", "Latency"), figures(gate.canary), figures(gate.baseline), strict=True)
     steps = len(service.spec.canary.steps)
-    return Canary(gate.percent, min(gate.step + 1, steps), steps, list(rows))
+    return Canary(gate.percent, min(gate.step + 1, steps), steps, list(rows), gate.attempt)
 
 
 def figures(counts: RequestCounts) -> tuple[str, str, str]:

@@ -59,9 +59,19 @@ def closed(request: web.Request, why: str = "", status: int = 401, **more: objec
         "next": request.raw_path if request.method == "GET" and request.match_info.route.name is None else "/",
         "why": why,
         "invited": None,
+        "unsent": "",
     }
     text = request.app[TEMPLATES].get_template("closed.html").render(shown | more)
     return web.Response(text=text, content_type="text/html", status=status)
+
+
+async def _used(request: web.Request) -> web.Response:
+    """People come back by the link in their chat, and by the back button."""
+    visitor = await _people(request).of(request)
+    if visitor is None:
+        return closed(request, _USED)
+    visitor.tell(f"{_USED} You are logged in as {visitor.name}.")
+    return web.Response(status=303, headers={"Location": "/"})
 
 
 def _people(request: web.Request) -> People:
@@ -76,7 +86,7 @@ async def invitation(request: web.Request) -> web.StreamResponse:
     """Only a click uses the link up: chat and mail programs fetch links for their previews."""
     link = await _people(request).look_up(request.match_info["token"])
     if link is None or not link.is_link:
-        return closed(request, _USED)
+        return await _used(request)
     return closed(request, status=200, invited={"name": link.user, "rights": Rights(link.role, tuple(link.stacks))})
 
 
@@ -85,7 +95,7 @@ async def accept(request: web.Request) -> web.StreamResponse:
     """Use the link up, and open a session."""
     token = request.match_info["token"]
     if await _people(request).look_up(token) is None:
-        return closed(request, _USED)
+        return await _used(request)
     return await _open(request, OpenSessionRequest(link=token), "/")
 
 

@@ -342,14 +342,16 @@ async def run(request: web.Request) -> web.StreamResponse:
 
 @routes.post("/services/{name}/{verb:promote|abort}")
 async def end_canary(request: web.Request) -> web.StreamResponse:
-    """Accept its canary, or go back."""
+    """Accept the canary that the page has shown, or go back."""
     name, session = request.match_info["name"], session_of(request)
     service = await lookup.service(session, name)
+    if not service.gate.stage:
+        raise ClientError(f"the canary of {name} is over")
+    if await field_of(request, "attempt") != str(service.gate.attempt):
+        raise ClientError(f"nothing was changed: {name} has another canary by now")
     if request.match_info["verb"] == "promote":
         await session.control.PromoteUpdate(PromoteUpdateRequest(service_id=service.id))
         return await done(request, f"The update of {name} begins")
-    if not service.gate.stage:
-        raise ClientError(f"the canary of {name} is over")
     back = UpdateServiceRequest.ROLLBACK_PREVIOUS
     await session.control.UpdateService(
         UpdateServiceRequest(service_id=service.id, version=service.meta.version, rollback=back)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,7 +21,6 @@ from flota.base.background import lasting
 from flota.base.unused_memory import give_back_memory
 from flota.client.errors import ClientError
 from flota.client.human import capital
-from flota.client.session import failure_of
 from flota.dashboard import (
     entrance,
     git_hooks,
@@ -41,7 +40,7 @@ from flota.dashboard import (
     volumes,
 )
 from flota.dashboard.access import Visitors, is_right
-from flota.dashboard.actions import JOBS, Jobs, done, own_path
+from flota.dashboard.actions import JOBS, Jobs, done, own_path, reason_of, unsent
 from flota.dashboard.addresses import ADDRESSES, Addresses
 from flota.dashboard.cluster import Watched
 from flota.dashboard.entrance import closed
@@ -230,10 +229,12 @@ async def _guard(request: web.Request, handler: Handler) -> web.StreamResponse:
     else:
         visitor = request.app[VISITORS].of(request.cookies.get(request.app[COOKIE], ""))
     if visitor is None:
-        return closed(request)
+        why = "Your session has ended: nothing was changed." if request.method in _CHANGES and kind != "leave" else ""
+        return closed(request, why, 401, **await unsent(request))
     request[VISITOR] = visitor
     if request.method in _CHANGES and not is_right(visitor, str((await request.post()).get("csrf", ""))):
-        raise web.HTTPForbidden(text="The page was too old, or not this server's: load it again.\n")
+        why = "Nothing was changed. The page was too old, or not this server's: load it again."
+        return _failed(request, 403, "That was refused", why, await unsent(request))
     if kind != "leave" and not await request.app[CLUSTER].until_known(_FIRST_STATE_SECONDS):
         return _nothing_known(request)
     task = asyncio.current_task()
@@ -252,23 +253,20 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
     try:
         return await handler(request)
     except (ClientError, grpc.aio.AioRpcError) as error:
-        text = str(error)
-        if isinstance(error, grpc.aio.AioRpcError):
-            text = str(failure_of(error, request.app[CLUSTER].session.host))
-        text = text.removeprefix("Error response from daemon: ")
+        text = reason_of(request, error)
         if request.method == "POST" and VISITOR in request:
             return await done(request, capital(text), tone="bad")
         if isinstance(error, grpc.aio.AioRpcError) and error.code() in _NOT_ALLOWED:
-            return _failed(request, 403, "You may not see this", text)
-        return _failed(request, 502, "The cluster did not answer", text)
+            return _failed(request, 403, "You may not see this", text, await unsent(request))
+        return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
     except web.HTTPClientError as error:
         title = "There is no such thing" if error.status == 404 else "That was refused"
         return _failed(request, error.status, title, error.text or "")
 
 
-def _failed(request: web.Request, status: int, title: str, text: str) -> web.Response:
-    found = request.app[TEMPLATES].get_template("failed.html")
-    return web.Response(text=found.render(title=title, text=text), content_type="text/html", status=status)
+def _failed(request: web.Request, status: int, title: str, text: str, form: Mapping[str, str] = {}) -> web.Response:
+    page = request.app[TEMPLATES].get_template("failed.html").render({"unsent": "", **form}, title=title, text=text)
+    return web.Response(text=page, content_type="text/html", status=status)
 
 
 def _nothing_known(request: web.Request) -> web.Response:

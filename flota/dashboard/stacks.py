@@ -11,15 +11,16 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import grpc
 from aiohttp import web
 
 from flota.client.errors import ClientError
-from flota.client.human import natural, seconds_of
+from flota.client.human import capital, natural, seconds_of
 from flota.client.stacks import actions
 from flota.client.stacks.followed import followed
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
-from flota.dashboard.actions import JOBS, Job, done, field_of
+from flota.dashboard.actions import JOBS, Job, done, field_of, reason_of
 from flota.dashboard.pages import CLUSTER, PICTURES, require, segment, session_of, show, visitor_of
 from flota.dashboard.pictures import ServicePicture
 from flota.dashboard.storage import following
@@ -196,10 +197,14 @@ async def plan(request: web.Request) -> web.StreamResponse:
     return await _page(request, draft)
 
 
-async def _add_plan(request: web.Request, draft: Draft, found: Stack) -> Plan:
-    draft.plan, warnings = await actions.plan(session_of(request), found, Options(prune=draft.prune))
-    draft.warnings = (*found.warnings, *warnings)
-    return draft.plan
+async def _add_plan(request: web.Request, draft: Draft, found: Stack) -> None:
+    """Or its error: a redirect would lose the file."""
+    try:
+        draft.plan, warnings = await actions.plan(session_of(request), found, Options(prune=draft.prune))
+    except (ClientError, grpc.aio.AioRpcError) as error:
+        draft.error = capital(reason_of(request, error))
+    else:
+        draft.warnings = (*found.warnings, *warnings)
 
 
 class _JobReporter(Reporter):
@@ -232,9 +237,11 @@ async def deploy(request: web.Request) -> web.StreamResponse:
     if found is None:
         return await _page(request, draft)
     session, shown = session_of(request), await field_of(request, "plan")
-    if shown and (await _add_plan(request, draft, found)).digest != shown:
-        draft.warnings = ("Nothing was deployed: the plan has changed since it was shown.", *draft.warnings)
-        return await _page(request, draft)
+    if shown:
+        await _add_plan(request, draft, found)
+        if draft.plan is None or draft.plan.digest != shown:
+            draft.warnings = ("Nothing was deployed: the plan has changed since it was shown.", *draft.warnings)
+            return await _page(request, draft)
     options = Options(prune=draft.prune, source="dashboard", plan_digest=shown)
     _start(request, found.name, lambda reporter: actions.deploy(session, found, options, reporter))
     return await done(request, f"Stack {found.name} is being deployed", f"/stacks/{found.name}")

@@ -8,7 +8,6 @@ if (location.pathname.startsWith("/enter/")) history.replaceState(null, "", "/")
 const live = $("#live");
 let stream = null;
 let lostSince = 0;
-let isSending = false;
 const morphing = {
   morphStyle: "outerHTML",
   ignoreActiveValue: true,
@@ -57,7 +56,7 @@ function follow() {
   };
 }
 // Not while a form is on its way: its answer says what has happened.
-function reload() { if (!isSending) location.reload(); }
+function reload() { if (!isSending()) location.reload(); }
 // A session that is over has a page that says so.
 function reloadIfLoggedOut() {
   fetch("/search?q=").then((answer) => { if (answer.status === 401) reload(); }, () => {});
@@ -65,7 +64,7 @@ function reloadIfLoggedOut() {
 function rest() { if (stream) { stream.close(); stream = null; } }
 document.addEventListener("visibilitychange", () => (document.hidden ? rest() : follow()));
 addEventListener("pagehide", rest);
-addEventListener("pageshow", () => { isSending = false; follow(); });
+addEventListener("pageshow", follow);
 
 // --- times as people say them ---
 function tellTimes() {
@@ -125,6 +124,7 @@ function openSearch() { search.showModal(); words.select(); look(); }
 async function look() {
   const mine = ++asked;
   const answer = await fetch(`/search?q=${encodeURIComponent(words.value)}`).catch(() => null);
+  if (answer?.status === 401 && !$("#editor")) reload();
   if (!answer?.ok || mine !== asked) return;
   Idiomorph.morph($("#found"), await answer.text(), { morphStyle: "innerHTML" });
   choose(0);
@@ -161,10 +161,7 @@ $("#theme")?.addEventListener("click", () => {
 document.addEventListener("submit", (event) => {
   const form = event.target;
   const question = form.dataset.ask;
-  if (!question) {
-    isSending ||= form.method === "post";
-    return;
-  }
+  if (!question) return;
   event.preventDefault();
   const ask = $("#ask");
   $("#ask-text").textContent = question;

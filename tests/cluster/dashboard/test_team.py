@@ -10,7 +10,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from flota.lab import Lab
 from tests.cluster.dashboard import team
-from tests.cluster.dashboard.scene import chromium, deploy, flota_at
+from tests.cluster.dashboard.scene import chromium, deploy, flota_at, new_page
 from tests.cluster.dashboard.team import HOST, ask, enter, invite, sign_on
 from tests.cluster.waiting import wait_until
 
@@ -98,6 +98,21 @@ def test_a_viewer_finds_the_first_answers(lab: Lab, root: str, browser: Browser)
     post = "async (body) => (await fetch('/services/shop_web/stop', {method: 'POST', body: new URLSearchParams(body)}))"
     said = page.evaluate(f"{post}.text()", {"csrf": page.locator("input[name=csrf]").first.input_value()})
     assert "needs the role operator" in said, "the managers decide, not the page"
+
+
+def test_a_double_click_sends_a_form_once(lab: Lab, browser: Browser) -> None:
+    page = new_page(browser, f"https://{HOST}")
+    slow = {"offline": False, "latency": 300, "downloadThroughput": -1, "uploadThroughput": -1}
+    page.context.new_cdp_session(page).send("Network.emulateNetworkConditions", slow)
+    twice = "(button) => { button.click(); setTimeout(() => button.click(), 150); }"
+    page.goto(invite(lab, "dora", "--role", "admin"))
+    page.get_by_role("button").evaluate(twice)
+    expect(page.locator(".who")).to_contain_text("dora")
+    page.goto("/users")
+    page.get_by_role("form", name="Invite a user").get_by_label("Name").fill("dirk")
+    page.get_by_role("button", name="Invite", exact=True).evaluate(twice)
+    expect(page.locator("#link")).to_be_visible()
+    assert len(re.findall(r"InviteUser.*dirk", lab.nodes["m1"].flota("audit"))) == 1
 
 
 def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser) -> None:

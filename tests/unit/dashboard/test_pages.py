@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from flota.client.errors import ClientError
 from flota.dashboard import serving
 from flota.dashboard.cluster import Tables
 from flota.v1.control_pb2 import UpdateNodeRequest
@@ -128,6 +129,23 @@ async def test_only_the_plan_that_was_shown_is_deployed(site: Site) -> None:
     assert not site.daemon.cluster.store.services.by_name("shop_web")
     await site.post("/deploy", name="shop", text=edited, plan=digest(page))
     await site.until(lambda: site.running("shop_web") == 1)
+
+
+async def test_a_plan_that_is_refused_is_not_offered(site: Site) -> None:
+    assert 'formaction="/deploy"' in await site.post("/plan", name="shop", text=SHOP)
+    text = SHOP.replace("    deploy", "    secrets: [key]\n    deploy") + "secrets: {key: {external: true}}\n"
+    page = await site.post("/plan", name="shop", text=text)
+    assert ("1 refused" in page, 'formaction="/deploy"' in page) == (True, False)
+
+
+@pytest.mark.parametrize("path", ["/plan", "/deploy"])
+async def test_a_file_stays_when_the_managers_fail(site: Site, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
+    async def fail(*_: object) -> None:
+        raise ClientError("the leader is gone")
+
+    monkeypatch.setattr("flota.client.stacks.actions.plan", fail)
+    page = await site.post(path, name="shop", text=f"{SHOP}# my work", plan="shown")
+    assert ("The leader is gone" in page, "# my work" in page) == (True, True)
 
 
 async def test_a_stack_from_a_page_reads_nothing_of_this_machine(site: Site) -> None:

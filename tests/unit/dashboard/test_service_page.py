@@ -17,7 +17,7 @@ from flota.door.model import Target
 from flota.door.traffic import route_counters
 from flota.v1.control_pb2 import GetConfigRequest
 from flota.v1.objects_pb2 import Service, Task
-from flota.v1.releases_pb2 import Gate
+from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.tasks_pb2 import RouteStats, StatsResponse, TaskStats
@@ -97,6 +97,25 @@ async def test_the_page_has_the_spec_and_a_canary(site: Site) -> None:
     for text in ("<dd>fast", "show</summary>postgres", "0.5 CPU", "read-only", "5 (2.5 %)", "20 ms", "/web/abort"):
         assert text in page
     assert "<script>alert" not in page
+
+
+@pytest.mark.parametrize(("verb", "said"), [("promote", "update of web begins"), ("abort", "keeps its old version")])
+async def test_only_the_canary_that_was_shown_is_ended(site: Site, verb: str, said: str) -> None:
+    async def shown(image: str) -> str:
+        def update(spec: ServiceSpec) -> None:
+            spec.task.container.image = image
+            spec.canary.CopyFrom(CanaryConfig(steps=[{"percent": 50}]))
+            del spec.routes[:]
+            spec.routes.add(host="web.example.com")
+
+        new = await services.change(site.cluster.session, "web", update)
+        await site.until(lambda: site.cluster.tables.services[new.id].spec.task.container.image == image)
+        return re.findall(r'name="attempt" value="(\d+)"', await site.get("/services/web"))[0]
+
+    await site.create("web")
+    first, second = await shown("web:2"), await shown("web:3")
+    assert "web has another canary by now" in await site.post(f"/services/web/{verb}", attempt=first)
+    assert said in await site.post(f"/services/web/{verb}", attempt=second)
 
 
 @pytest.mark.parametrize("kind", ["secrets", "configs"])

@@ -109,9 +109,10 @@ async def offered(site: Site, path: str) -> set[str]:
 async def test_an_invitation_opens_one_session(routed: Site) -> None:
     assert "single sign-on" in await routed.get("/services", 401)
     link = await log_in(routed, "ann", "viewer")
-    assert "was used already" in await routed.get(link, 401)
+    assert "was used already, or has expired. You are logged in as ann" in await routed.get(link)
     async with routed.client.post(routed.url("/leave"), data={"csrf": routed.csrf}) as answer:
         assert answer.status == 401, "the cookie is sent again, and the cluster no longer knows it"
+    assert "was used already" in await routed.get(link, 401)
 
 
 async def test_an_invitation_is_no_cookie(routed: Site) -> None:
@@ -129,6 +130,24 @@ async def test_a_session_ends_for_good_with_a_change_of_its_user(routed: Site) -
     await log_in(routed, "ann", "admin")
     await users.RemoveUser(RemoveUserRequest(name="ann"))
     await routed.get("/", 401)
+
+
+async def test_a_file_outlives_the_session_in_which_it_was_written(routed: Site) -> None:
+    await log_in(routed, "ann", "admin")
+    form = {"csrf": routed.csrf, "back": "/stacks/shop/edit", "name": "shop", "text": "# <my work>"}
+
+    async def send(status: int, origin: str = f"http://{HOST}") -> str:
+        async with routed.client.post(routed.url("/plan"), data=form, headers={"Origin": origin}) as answer:
+            assert answer.status == status
+            return await answer.text()
+
+    await routed.cluster.session.users.RemoveUser(RemoveUserRequest(name="ann"))
+    page = await send(401)
+    for text in ("nothing was changed", "# &lt;my work&gt;", "next=%2Fstacks%2Fshop%2Fedit"):
+        assert text in page
+    await log_in(routed, "ann", "admin")
+    assert "my work" in await send(403), "the form is one of the former session"
+    assert "my work" not in await send(403, "https://shop.example.com")
 
 
 async def test_only_what_the_role_allows_is_offered(routed: Site) -> None:
