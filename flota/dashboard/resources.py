@@ -105,7 +105,21 @@ def things(kind: str, cluster: Watched) -> list[Resource]:
         found = _files(list(tables.secrets.values()), users, _named_in_settings(cluster))
     else:
         found = _files([each for each in tables.configs.values() if not is_record(each)], users, {})
+    if kind != "networks":
+        found = _with_old_versions(found, kind, tables.services.values())
     return sorted(found, key=lambda each: natural(each.name))
+
+
+def _with_old_versions(rows: list[Resource], kind: str, services: Iterable[Service]) -> list[Resource]:
+    """Until a canary or release command has passed, the replicas run with the files of the previous spec."""
+    users = used_by((Service(spec=one.previous_spec) for one in services if one.gate.stage), kind)
+    notes = {key: f"used by the old version of {', '.join(sorted(names))}" for key, names in users.items()}
+    return [
+        row._replace(note=notes[row.id], fixed_by=notes[row.id], can_remove=False)
+        if row.id in notes and not row.users
+        else row
+        for row in rows
+    ]
 
 
 def _is_published(service: Service) -> bool:

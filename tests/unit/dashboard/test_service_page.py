@@ -118,6 +118,17 @@ async def test_only_the_canary_that_was_shown_is_ended(site: Site, verb: str, sa
     assert said in await site.post(f"/services/web/{verb}", attempt=second)
 
 
+async def test_a_secret_of_the_version_before_a_canary_is_in_use(site: Site) -> None:
+    await site.post("/resources/secrets", name="key", content="first")
+    await site.until(lambda: site.cluster.tables.secrets)
+    [key] = site.cluster.tables.secrets
+    old = {"annotations": {"name": "web"}, "task": {"container": {"secrets": [{"secret_id": key}]}}}
+    for stage, is_used in ((Gate.STAGE_CANARY, True), (Gate.STAGE_OPEN, False)):
+        site.cluster.tables.put("service", Service(id="web", previous_spec=old, gate={"stage": stage}))
+        page = await site.get("/resources/secrets")
+        assert ("used by the old version of web" in page, f"{key}/remove" not in page) == (is_used, is_used)
+
+
 @pytest.mark.parametrize("kind", ["secrets", "configs"])
 async def test_a_rotation_updates_the_services_and_keeps_the_file_name(site: Site, kind: str) -> None:
     word, session = kind.removesuffix("s"), site.cluster.session
