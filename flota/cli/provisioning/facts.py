@@ -34,6 +34,8 @@ class Facts:
     # The version of its flota package, and the digests of the package files that it keeps.
     installed: str = ""
     kept: frozenset[str] = frozenset()
+    # Its owner has told apt to leave the package alone.
+    is_held: bool = False
     # The words of `flota info`; the state is empty if no daemon answers.
     state: str = ""
     error: str = ""
@@ -93,6 +95,7 @@ def parse(text: str, offset: float = 0.0) -> Facts:
         reaches=frozenset(line.partition(" ")[::2] for line in said["reaches"]),
         installed=one("installed"),
         kept=frozenset(said["kept"]),
+        is_held=one("selection") == "hold",
         state=swarm.get("LocalNodeState", ""),
         error=swarm.get("Error", ""),
         node_id=swarm.get("NodeID", ""),

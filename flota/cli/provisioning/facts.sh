@@ -7,6 +7,7 @@ uname -n | say hostname
 [ ! -d /run/systemd/system ] || echo systemd yes
 dpkg --print-architecture 2>/dev/null | say architecture
 dpkg-query --show --showformat='${db:Status-Status} ${Version}\n' flota 2>/dev/null | sed -n 's/^installed /installed /p'
+dpkg-query --show --showformat='${db:Status-Want}\n' flota 2>/dev/null | say selection
 sha256sum /var/lib/flota/upgrade/packages/*.deb 2>/dev/null | cut -c1-64 | say kept
 df -Pk /usr/lib /var/lib 2>/dev/null | tail -n +2 | while read -r _ _ _ free _; do echo "free $free"; done
 for table in tcp tcp6 udp udp6; do

@@ -49,6 +49,8 @@ async def uninstall(host: Session, wanted: str, destination: str, force: bool) -
         try:
             facts = await gather_facts(machines[0])
             _check_identity(node, facts)
+            if facts.is_held:
+                raise MachineFailed(f"its package is held: run apt-mark unhold flota there; {_UNCHANGED}")
             if not force:
                 await until_answered(session, lambda: _check_losses(session, node, facts))
             if facts.node_id:

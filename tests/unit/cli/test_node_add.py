@@ -153,6 +153,16 @@ def test_uninstall_changes_nothing_while_something_needs_the_node(
     assert not (tmp_path / "changed").exists()
 
 
+def test_uninstall_refuses_a_held_package_before_the_drain(
+    swarm: Daemon, machine, flota: Flota, tmp_path: Path
+) -> None:
+    w1 = swarm.run(swarm.cluster.add_node("w1"))
+    held = machine("a", installed="1", selection="hold", **member(w1.id))
+    assert "apt-mark unhold flota" in flota("node", "rm", "--uninstall", "--force", "--ssh", held, "w1").err
+    assert flota("node", "ls", "--format", "{{.Availability}}").lines == ["Active", "Active"]
+    assert not (tmp_path / "changed").exists()
+
+
 def test_init_adds_no_machine_to_a_swarm_with_other_nodes(
     swarm: Daemon, machine, flota: Flota, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
