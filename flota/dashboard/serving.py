@@ -259,6 +259,9 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
         if isinstance(error, grpc.aio.AioRpcError) and error.code() in _NOT_ALLOWED:
             return _failed(request, 403, "You may not see this", text, await unsent(request))
         return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
+    except web.HTTPRequestEntityTooLarge:
+        why = f"Nothing was changed. A form may have {_MOST_BYTES >> 20} MiB at most, its files included."
+        return _failed(request, 413, "That is too large", why)
     except web.HTTPClientError as error:
         title = "There is no such thing" if error.status == 404 else "That was refused"
         return _failed(request, error.status, title, error.text or "")

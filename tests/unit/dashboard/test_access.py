@@ -55,6 +55,12 @@ async def test_changes_need_the_word_of_the_session(site: Site, fields: dict[str
         assert answer.status == 403
 
 
+async def test_a_form_that_is_too_large_is_told_the_limit(site: Site) -> None:
+    async with site.client.post(site.url("/nodes"), data={"csrf": site.csrf, "text": "x" * (4 << 20)}) as answer:
+        assert answer.status == 413
+        assert "4 MiB at most" in await answer.text()
+
+
 async def test_changes_from_other_sites_are_refused(site: Site) -> None:
     headers = {"Origin": "http://other.example"}
     async with site.client.post(site.url("/nodes"), data={"csrf": site.csrf}, headers=headers) as answer:
