@@ -150,7 +150,7 @@ class _Part:
         if demand.binpack:
             return None
         avoided = {task.node_id for task in all_tasks if failed_to_move(task, now - FAILURES_COUNT_FOR)}
-        avoided |= picture.nodes.unsteady(now)
+        avoided |= picture.nodes.last_choice(demand, now)
         return cls(service, tasks, demand, picture, avoided)
 
     @property

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from flota.manager.availability import availability, steady_from
 from flota.manager.clock import seconds
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
+from flota.manager.scheduler.sides import Sides
 from flota.specs.constraints import node_fits
 from flota.specs.required_tunnels import ALONE, standing_of
 from flota.v1.network_devices import has_device
@@ -126,6 +127,7 @@ class NodeSet:
         # Tasks that are set aside, by node: a node that returns takes no others until it is known which of them run on.
         self.set_aside: dict[str, set[str]] = {}
         self._tunnels = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
+        self._sides = Sides()
         # An epoch, and the oldest node in it.
         self._oldest = (-1, "")
         self._steady_from: dict[str, float] = {}
@@ -141,6 +143,7 @@ class NodeSet:
         self._note_volumes(node.id, before, frozenset(volume.name for volume in node.description.volumes))
         held = [self._held[task_id] for task_id in self._on_node.get(node.id, ())]
         info.describe(node, held)
+        self._sides.put(node, self._tunnels)
         if at := steady_from(node):
             self._steady_from[node.id] = at
         self.epoch += 1
@@ -150,6 +153,8 @@ class NodeSet:
         """The cluster may have changed."""
         if cluster is not None and cluster.spec.node_tunnels != self._tunnels:
             self._tunnels = cluster.spec.node_tunnels
+            for info in self.nodes.values():
+                self._sides.put(info.node, self._tunnels)
             self.epoch += 1
             self.room += 1
 
@@ -161,6 +166,13 @@ class NodeSet:
             oldest = min(self.nodes.values(), key=lambda one: (one.node.meta.created_at.ToNanoseconds(), one.id))
             self._oldest = self.epoch, oldest.id
         return info.id != self._oldest[1]
+
+    def last_choice(self, demand: Demand, now: float) -> set[str]:
+        """The nodes that get such a task only if no other can take it."""
+        found, nodes = self.unsteady(now), self.nodes
+        if demand.plain_networks:
+            found |= self._sides.last_choice(lambda one: nodes[one].active, lambda one: self.is_cut_off(nodes[one]))
+        return found
 
     def unsteady(self, now: float) -> set[str]:
         """The nodes that were lost again and again a short while ago; none if that is true of most."""
@@ -193,6 +205,7 @@ class NodeSet:
 
     def drop_node(self, node_id: str) -> None:
         """A node is gone; what its tasks hold is forgotten."""
+        self._sides.remove(node_id)
         info = self.nodes.pop(node_id, None)
         if info is not None:
             self._note_volumes(node_id, info.volumes, frozenset())

@@ -205,6 +205,7 @@ class _Run:
         self._only_resources = not (
             demand.generic or demand.ports or demand.max_replicas or demand.near or demand.apart
         )
+        self._last_choice = nodes.last_choice(demand, now)
         self._candidates = 0
         self._undemanding = self._only_resources and not demand.cpu and not demand.memory
         # The service's own counts; filled by NodeSet as tasks are given.
@@ -268,10 +269,10 @@ class _Run:
         usable = [info for info in infos if self._fits(info)]
         self._candidates = max(self._candidates, len(usable))
         of = (self._demand.service_id, self._demand.version)
-        failed, unsteady = of in self._nodes.failed, self._nodes.unsteady(self._now)
+        failed, last = of in self._nodes.failed, self._last_choice
 
         def rank(info: NodeInfo) -> tuple[bool, float, int]:
-            bad = info.id in unsteady or (failed and info.recent_failures(of, self._now) >= TOO_MANY_FAILURES)
+            bad = info.id in last or (failed and info.recent_failures(of, self._now) >= TOO_MANY_FAILURES)
             return bad, -fullness(info), -info.active
 
         done = 0
@@ -332,8 +333,8 @@ class _Run:
                 failures = infos[rank & _PLACE_MASK].recent_failures(of, self._now)
                 if failures >= TOO_MANY_FAILURES:
                     ranks[at] = rank + failures * _FAILURE
-        if unsteady := self._nodes.unsteady(self._now):
-            ranks = [rank + _FAILURE * (infos[rank & _PLACE_MASK].id in unsteady) for rank in ranks]
+        if last := self._last_choice:
+            ranks = [rank + _FAILURE * (infos[rank & _PLACE_MASK].id in last) for rank in ranks]
         return ranks
 
 

@@ -308,14 +308,33 @@ def test_a_node_without_required_tunnels_takes_no_task_of_a_plain_network() -> N
     cluster.set.put_cluster(stored)
     cluster.place(4, service_id="secret")
     cluster.place(6, plain_networks=True)
-    assert (len(cluster.on("secret")), cluster.on()) == (4, {"first": 2, "keyed": 2, "private": 2})
+    assert (len(cluster.on("secret")), cluster.on()) == (4, {"keyed": 6})
     [(_, why)] = cluster.place(plain_networks=True, constraints=("node.hostname==bare",)).unplaced
     assert "1 node lacks the required tunnels" in why
 
     stored.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_OPTIONAL
     cluster.set.put_cluster(stored)
-    cluster.place(2, plain_networks=True)
-    assert cluster.on()["bare"] == 2
+    cluster.place(6, plain_networks=True)
+    assert cluster.on() == {"keyed": 6, "first": 2, "bare": 2, "private": 2}
+
+
+@pytest.mark.parametrize("address", ["10.0.0.1", "203.0.113.1"], ids=["in the private network", "the oldest"])
+@pytest.mark.parametrize(("busy", "expected"), [("bare", {"bare": 4}), ("far1", {"far1": 2, "far2": 2})])
+def test_tasks_of_plain_networks_keep_to_the_side_that_has_most_tasks(address: str, busy: str, expected) -> None:
+    nodes = [node(name) for name in ("bare", "far1", "far2")]
+    for number, one in enumerate(nodes[1:], 2):
+        one.meta.created_at.seconds, one.status.address = number, f"203.0.113.{number}"
+        one.description.reach.key.port = 51822
+    nodes[0].meta.created_at.seconds, nodes[0].status.address = 1, address
+    cluster, stored = Cluster(*nodes), StoredCluster()
+    stored.spec.node_tunnels = NodeTunnels.NODE_TUNNELS_REQUIRED
+    cluster.set.put_cluster(stored)
+    cluster.place(service_id="db", plain_networks=True, constraints=(f"node.hostname=={busy}",))
+    cluster.place(4, plain_networks=True)
+    assert cluster.on() == expected
+    for name in ("bare", "far2"):
+        cluster.place(service_id=name, plain_networks=True, constraints=(f"node.hostname=={name}",))
+        assert cluster.on(name) == {name: 1}
 
 
 def test_a_task_with_copies_keeps_off_an_older_worker_after_one_without() -> None:
