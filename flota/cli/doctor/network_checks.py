@@ -62,17 +62,36 @@ async def summary(session: Session, *, is_manager: bool) -> list[Finding]:
         found = await (of_all_nodes(session) if is_manager else _confirmed(_of_this_node, session))
     except grpc.aio.AioRpcError as error:
         what = f"not tried: {failure_of(error, session.host)}"
+        if error.code() == grpc.StatusCode.PERMISSION_DENIED and is_manager:
+            advice = "an operator can: flota network doctor"
+            return [*_told(await _from_the_store(session)), warning(_AREA, what, advice)]
         if error.code() in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSION_DENIED):
             return [warning(_AREA, what, "run flota network doctor on a manager")]
         return [failure(_AREA, what, "are most managers up? flota node ls")]
-    open_ones = [one for one in found if one.verdict != "ok" or not one.tried]
-    told = [replace(one, area=_AREA, what=f"{one.area}: {one.what}") for one in open_ones]
+    told = _told(found)
     if any(one.verdict != "ok" for one in told):
         return told
     return [
         ok(_AREA, f"checks passed: {len(found) - len(told)} (on a manager, flota network doctor lists them)"),
         *told,
     ]
+
+
+def _told(found: Sequence[Finding]) -> list[Finding]:
+    open_ones = (one for one in found if one.verdict != "ok" or not one.tried)
+    return [replace(one, area=_AREA, what=f"{one.area}: {one.what}") for one in open_ones]
+
+
+async def _from_the_store(session: Session) -> list[Finding]:
+    """What a viewer can find, who may not have nodes try anything."""
+    try:
+        cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+        nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+        tasks = (await session.control.ListTasks(ListTasksRequest())).tasks
+        networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
+    except grpc.aio.AioRpcError:
+        return []
+    return [*subnets.subnets(cluster, networks, nodes, tasks), *node_tunnels(nodes, cluster.spec.node_tunnels)]
 
 
 async def local_networks(session: Session) -> list[Finding]:
