@@ -14,7 +14,6 @@ from flota.base.background import cancel, essential, lasting
 from flota.door.door import Door
 from flota.overlay import Network
 from flota.rpc.auth.identity import Identity
-from flota.v1.dispatcher_pb2 import LocalSubnets
 from flota.v1.network_devices import reported
 from flota.v1.objects_pb2 import NodeDescription, NodeReach
 from flota.v1.process_pb2 import WorkerConfig
@@ -38,6 +37,7 @@ from flota.worker.logs.entries import AccessParser
 from flota.worker.runtime import cdi
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_networks import SavedNetworks
+from flota.worker.standalone.bridges import Bridges
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.volume_calls import described, without_credentials
 
@@ -61,7 +61,7 @@ class Enrolment:
         runtime: Runtime,
         shutting_down: Callable[[], bool],
         leases: Leases,
-        offer_subnets: Callable[[LocalSubnets], None],
+        bridges: Bridges,
     ) -> None:
         """`network` and `takers` get the managers' assignments first, then `tasks`, which depend on them.
 
@@ -73,7 +73,7 @@ class Enrolment:
         self._images = images
         self._runtime = runtime
         self._shutting_down = shutting_down
-        self._offer_subnets = offer_subnets
+        self._bridges = bridges
         self._session_messages = words
         self.identity = Identity(Path(config.identity_directory))
         # This node's, as managers have them.
@@ -193,13 +193,15 @@ class Enrolment:
             door_faults=self._door.faults,
             address_ranges=self._addresses.ranges,
             reach=self._reach(),
+            bridge_subnets=self._bridges.held(),
         )
 
     def _reach(self) -> NodeReach:
         return self._network.wan.reach([*self._config.managers, *self._config.join_addresses])
 
     def _is_outdated(self) -> bool:
-        if self._reach() != self.description.current.reach:
+        told = self.description.current
+        if self._reach() != told.reach or self._bridges.held() != list(told.bridge_subnets):
             return True
         return self._runtime.volumes.directory_changed() or self._has_other_devices()
 
@@ -218,7 +220,7 @@ class Enrolment:
             self._network.encryption.confirmed(message.node.description.tunnel_keys)
             self._addresses.on_message(message)
             self._images.use_registries(message.registry_mirrors, message.insecure_registries)
-            self._offer_subnets(message.local_subnets)
+            self._bridges.offer(message.local_subnets)
 
     async def _in_force(self) -> None:
         """Returns when neither the kernel nor the front door sends connections to what was withdrawn."""

@@ -246,7 +246,7 @@ class Worker:
             self._runtime,
             lambda: self.handover.announced,
             self._leases,
-            self._bridges.offer,
+            self._bridges,
         )
         self._node.labels = enrolment.labels
         await enrolment.start()

@@ -55,6 +55,7 @@ def worker_config(
         config.join_addresses.extend(record.join_addresses)
         config.data_path_address = record.data_path_address
         config.moved_at = 0 if record.advertise_name else record.moved_at
+        config.confirmed_at = record.confirmed_at
         config.data_path_port = record.data_path_port
     return config
 

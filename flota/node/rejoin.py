@@ -4,6 +4,7 @@ The node's certificate is all that it needs. A token only says which swarm is me
 """
 
 import asyncio
+import time
 from contextlib import suppress
 
 import grpc.aio
@@ -103,7 +104,7 @@ async def _check_reachable(identity: Identity, managers: list[str]) -> None:
 
 async def _apply(node: Node, record: NodeRecord, is_well: bool) -> None:
     if node.clone is not None:
-        record.clone_reason = ""
+        record.clone_reason, record.confirmed_at = "", int(time.time())
         await asyncio.to_thread(records.store, node.paths.record, record)
         await node.resume(node.keys)
     elif is_well:

@@ -106,7 +106,12 @@ def subnets_of(network: Network) -> list[Range]:
 def in_use(networks: Iterable[Network], nodes: Iterable[Node]) -> list[Range]:
     """Everything that a new subnet has to avoid."""
     ours = (one for network in networks for one in (*subnets_of(network), *parsed(network.retired.subnets)))
-    return collapsed((*ours, *(one for node in nodes for one in ranges_of(node))))
+    return collapsed((*ours, *(one for node in nodes for one in (*ranges_of(node), *bridges_of(node)))))
+
+
+def bridges_of(node: Node) -> list[Range]:
+    """The chosen subnets of a node's own networks that cannot make way."""
+    return list(parsed(node.description.bridge_subnets))
 
 
 def overlap(subnets: Iterable[Range], ranges: Collection[Range]) -> tuple[Range, Range] | None:

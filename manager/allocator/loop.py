@@ -73,6 +73,8 @@ class Allocator(WatchLoop):
                             self._dirty |= {one.id: "service" for one in self._store.services.by("network", network.id)}
                     self._unblock()
                 case Node() as node:
+                    if _frees_subnets(node, event):
+                        self._unblock()
                     # Tasks on that node no longer reserve their addresses.
                     if removed or node.status.state == NodeState.NODE_STATE_DOWN:
                         self._unblock()
@@ -247,3 +249,10 @@ class Allocator(WatchLoop):
         waiting.status.message = reason
         waiting.status.error = reason if tell else ""
         return Group(object_id, update=[waiting])
+
+
+def _frees_subnets(node: Node, event: Event) -> bool:
+    held = set(node.description.bridge_subnets)
+    if event.kind == StoreAction.KIND_REMOVE:
+        return bool(held)
+    return isinstance(event.old, Node) and not held.issuperset(event.old.description.bridge_subnets)

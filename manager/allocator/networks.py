@@ -56,11 +56,13 @@ class Networks:
         # Those in which services have no virtual addresses.
         self._lans: set[str] = set()
 
-    def choose_from(self, pools: Pools, avoided: Iterable[_Network]) -> None:
-        """Take further subnets from these pools; `avoided` are the nodes' addresses and routes."""
+    def choose_from(self, pools: Pools, avoided: Iterable[_Network], bridges: Iterable[_Network] = ()) -> None:
+        """Take further subnets from these pools; `avoided` are the nodes' addresses and routes, `bridges` their own."""
         self._pools = {version: pools.of_version(version) for version in (4, 6)}
         self._lengths = {4: pools.length, 6: IPV6_LENGTH}
         self._avoided = list(avoided)
+        # A larger one is not from these pools, and must not stop every deploy.
+        self._bridges = [one for one in bridges if one.prefixlen >= pools.length]
 
     def __contains__(self, network_id: str) -> bool:
         return network_id in self._subnets
@@ -251,7 +253,7 @@ class Networks:
 
     def _next_subnet(self, version: int, length: int = 0) -> _Network:
         length, pools = length or self._lengths[version], self._pools[version]
-        used = [*self._used(), INGRESS_SUBNET]
+        used = [*self._used(), *self._bridges, INGRESS_SUBNET]
         # One node with a route to a whole pool must not stop every deploy: `doctor` then asks for another pool.
         narrow = [
             one

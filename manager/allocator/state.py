@@ -14,7 +14,7 @@ from flota.manager.allocator.slots import KeptAddresses
 from flota.manager.clock import timestamp
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import ReadTables
-from flota.specs.subnets import Pools, awaits_renumbering
+from flota.specs.subnets import Pools, awaits_renumbering, bridges_of
 from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Network, Service, Task
@@ -84,7 +84,8 @@ class Allocation:
     def _choosing(self) -> Networks:
         """The networks, told of the present pools and of the nodes' addresses and routes."""
         avoided = {one for node in self._tables.nodes for one in ranges_of(node)}
-        self._networks.choose_from(Pools.of(next(iter(self._tables.clusters), None)), avoided)
+        bridges = {one for node in self._tables.nodes for one in bridges_of(node)}
+        self._networks.choose_from(Pools.of(next(iter(self._tables.clusters), None)), avoided, bridges)
         return self._networks
 
     def _task_addresses(self, network_id: str) -> Iterator[str]:

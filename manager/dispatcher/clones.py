@@ -8,6 +8,7 @@ way at a time, so the second was sent after the claim had arrived, however long 
 A clone that comes while the original is off or cut off gets the node. If the original returns within a day, it takes
 the node back, and the clone is a claimant again. Later the volumes that matter are more likely those of the machine
 that has been the node since. Which machines had a node is in the store, so it does not depend on the leader.
+No former machine takes the node from one that a user has confirmed with `swarm join`.
 """
 
 from dataclasses import dataclass, field
@@ -47,21 +48,22 @@ class Machine(NamedTuple):
         return _differ(self.boot_id, other.boot_id) or _differ(self.address, other.address)
 
 
-def note_machine(node: Node, successor: Machine, wall: float) -> None:
-    """Update `former_machines` of a node that is about to get the successor's description."""
-    holder = Machine.of(node.description)
+def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
+    """Update the former machines of a node that is about to get this description."""
+    holder, successor = Machine.of(node.description), Machine.of(told)
     if not successor.differs_from(holder):
         return
     formers = _formers(node, wall)
-    place = _place_of(successor, holder, formers)
-    if place is not None:
-        del formers[place:]
+    boot_id, address, hardware_id = holder
+    lost = FormerMachine(boot_id=boot_id, data_path_address=address, hardware_id=hardware_id, lost_at=timestamp(wall))
+    if places := _places_of(successor, holder, formers):
+        lost.got_at.CopyFrom(formers[places[-1]].lost_at)
+        node.displaced_machine.CopyFrom(lost)
+        del formers[places[0] :]
     elif len(formers) < _MOST_PER_NODE:
-        boot_id, address, hardware_id = holder
-        lost_at = timestamp(wall)
-        formers.append(
-            FormerMachine(boot_id=boot_id, data_path_address=address, hardware_id=hardware_id, lost_at=lost_at)
-        )
+        formers.append(lost)
+    if told.confirmed_at > node.description.confirmed_at:
+        formers.clear()
     del node.former_machines[:]
     node.former_machines.extend(formers)
 
@@ -70,9 +72,9 @@ def _formers(node: Node, wall: float) -> list[FormerMachine]:
     return [one for one in node.former_machines if wall < seconds(one.lost_at) + BACK_WITHIN]
 
 
-def _place_of(claimant: Machine, holder: Machine, formers: list[FormerMachine]) -> int | None:
+def _places_of(claimant: Machine, holder: Machine, formers: list[FormerMachine]) -> list[int]:
     """Where the claimant is among those that had the node before the holder."""
-    return next((place for place, one in enumerate(formers) if _is_same(Machine.of(one), claimant, holder)), None)
+    return [place for place, one in enumerate(formers) if _is_same(Machine.of(one), claimant, holder)]
 
 
 def _is_same(earlier: Machine, claimant: Machine, holder: Machine) -> bool:
@@ -120,7 +122,7 @@ class Clones:
         last = Machine(*live.machine) if live is not None else Machine.of(node.description)
         if not claimant.differs_from(last):
             return
-        if _place_of(claimant, last, _formers(node, wall)) is not None:
+        if _places_of(claimant, last, _formers(node, wall)):
             self._hand_over(node.id, now)
             return
         rebooted = _differ(last.boot_id, claimant.boot_id)
@@ -129,6 +131,8 @@ class Clones:
         name, there = node.description.hostname or node.id, last.address or node.status.address
         if live is not None and live.heartbeats >= claim.heartbeats + _PROOF:
             self.report(node.id, seen, now)
+            # Its next claim needs proof again: the original may have been switched off for it.
+            self._contest(node.id, now).claims.pop(claimant, None)
             raise AlreadyExists(f"node {name} is running at {there}, and this machine has a copy of its disk")
         is_elsewhere = rebooted and (moved or _differ(node.status.address, seen))
         if live is not None:

@@ -66,9 +66,10 @@ class OfferedSubnets:
     def _choose(self) -> bool:
         source = self._source
         of_networks = (source.span(one) for network in self._tables.networks for one in _ranges_of(network))
-        # One node with routes to everything must not keep the others from having networks. And `bridge` needs a subnet
-        # in a pool that is full, too.
-        subnets = source.clear_of(self._taken) or source.clear_of(of_networks) or source.clear_of(())[:1]
+        # One node with routes to everything must not keep the others from having networks.
+        subnets = source.clear_of(self._taken) or source.clear_of(of_networks)
+        # `bridge` needs a subnet when the pool is full, too.
+        subnets = subnets or Source().clear_of(self._taken)[:1]
         before, self.current = self.current, LocalSubnets(subnets=map(str, subnets))
         return self.current != before
 

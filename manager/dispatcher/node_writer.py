@@ -16,7 +16,7 @@ import structlog
 from flota.manager.availability import is_lost_again
 from flota.manager.clock import Clock, timestamp
 from flota.manager.dispatcher import sanitizing
-from flota.manager.dispatcher.clones import Machine, note_machine
+from flota.manager.dispatcher.clones import note_machine
 from flota.manager.dispatcher.metrics import TRANSITIONS
 from flota.manager.dispatcher.presence import Loss
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction, TransactionTooLarge
@@ -162,7 +162,7 @@ class NodeWriter:
         if moves or has_times:
             _set_times(changed.status, wish)
         if description is not None:
-            note_machine(changed, Machine.of(description), self._clock.now())
+            note_machine(changed, description, self._clock.now())
             changed.description.CopyFrom(description)
         if elsewhere:
             changed.status.address = wish.address or ""

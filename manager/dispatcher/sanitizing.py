@@ -73,6 +73,7 @@ def described(told: NodeDescription) -> NodeDescription:
         _limit_reach(result.reach)
     del result.subnets[MOST_SUBNETS:]
     result.address_ranges[:] = map(str, parsed(result.address_ranges[:MOST_RANGES]))
+    result.bridge_subnets[:] = map(str, parsed(result.bridge_subnets[:MOST_SUBNETS]))
     if len(result.network_devices) > MOST_DEVICES:
         # A part of them would keep tasks away from a node that has their device.
         del result.network_devices[:]

@@ -102,6 +102,7 @@ def describe(
     door_faults: Mapping[str, str] | None = None,
     address_ranges: Iterable[str] = (),
     reach: NodeReach | None = None,
+    bridge_subnets: Iterable[str] = (),
 ) -> NodeDescription:
     """The machine as it is now. Raises ValueError for a generic resource that cannot be read.
 
@@ -124,6 +125,7 @@ def describe(
         boot_id=config.boot_id,
         hardware_id=hardware_id(_PRODUCT_UUID),
         moved_at=config.moved_at,
+        confirmed_at=config.confirmed_at,
         volumes=volumes,
         tunnel_keys=tunnel_keys,
         wireguard=wireguard,
@@ -137,6 +139,7 @@ def describe(
         network_devices=network_devices,
         prefetches_images=True,
         address_ranges=address_ranges,
+        bridge_subnets=bridge_subnets,
         renumbers_networks=True,
     )
 

@@ -110,7 +110,7 @@ class Bridges:
 
     def _keep_bridge_clear(self) -> None:
         """Move the network `bridge` out of a collision while no container is on it. Raises OSError."""
-        if any(one.network_id == BRIDGE for given in self._attachments.values() for one in given):
+        if self._is_bridge_used():
             return
         bridge = self._networks[BRIDGE]
         config = subnets.for_predefined(bridge.ipam[0], self._subnets(), self._avoided(), self._offered.subnets)
@@ -119,6 +119,9 @@ class Bridges:
             self._records.save(BRIDGE, moved)
             self._networks[BRIDGE] = moved
             self._overlay.set_local(list(self._networks.values()))
+
+    def _is_bridge_used(self) -> bool:
+        return any(one.network_id == BRIDGE for given in self._attachments.values() for one in given)
 
     def _subnets(self) -> list[str]:
         return [config.subnet for one in self._networks.values() for config in one.ipam]
@@ -133,6 +136,13 @@ class Bridges:
         """Ids of those whose chosen subnet the managers do not offer (any longer)."""
         offered = self._offered.subnets
         return [one.id for one in self.all() if offered and is_chosen(one) and one.ipam[0].subnet not in offered]
+
+    def held(self) -> list[str]:
+        """The chosen IPv4 subnets that cannot make way for a network of the swarm."""
+        # Docker's usual one is left out: each first and last container would be a change of the node.
+        is_stuck = self._networks[BRIDGE].ipam[0] != subnets.PREDEFINED and self._is_bridge_used()
+        staying = (one for one in self.all() if (is_stuck or one.id != BRIDGE) and is_chosen(one))
+        return sorted(one.ipam[0].subnet for one in staying)
 
     def attachments(self, task_id: str) -> list[NetworkAttachment]:
         """A task's places that are known here."""

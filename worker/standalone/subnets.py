@@ -56,17 +56,18 @@ def choose(
 def for_predefined(
     present: IpamConfig, used: Iterable[str], avoided: Iterable[str], offered: Sequence[str] = ()
 ) -> IpamConfig:
-    """The subnet of the network `bridge`: the present one, unless it collides or is not offered."""
-    ranges = parsed(avoided)
+    """The subnet of the network `bridge`: the present one, unless it collides or is not offered.
+
+    It rather is outside the pool than hide machines that this node has a route to.
+    """
+    ranges, taken = parsed(avoided), parsed(one for one in used if one != present.subnet)
+    own = ip_network(present.subnet)
     choices = _choices(ranges, offered)
-    if offered and present.subnet not in offered:
-        # In a pool that is too small, it rather has the addresses of a network of the swarm than those of machines.
-        choices += parsed(offered)
-    elif not any(map(ip_network(present.subnet).overlaps, ranges)):
-        return present
+    if not any(map(own.overlaps, ranges)):
+        choices.insert(0 if not offered or present.subnet in offered else len(choices), own)
     with suppress(ResourceExhausted):
-        subnet = _free(choices, parsed(one for one in used if one != present.subnet))
-        return IpamConfig(subnet=str(subnet), gateway=str(subnet[1]))
+        subnet = _free([*choices, *_choices(ranges, ())], taken)
+        return present if subnet == own else IpamConfig(subnet=str(subnet), gateway=str(subnet[1]))
     return present
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -76,10 +77,11 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     else:
         print_rows(_COLUMNS, rows, form, quiet, _MORE | floating)
     if form in (None, "", "table") and not quiet:
-        from flota.cli.doctor.addresses import clones, namesakes
+        from flota.cli.doctor.addresses import clones, namesakes, taken_back
         from flota.cli.doctor.node_tunnels import cut_off
 
-        for finding in (*clones(nodes), *namesakes(nodes), *cut_off(nodes, there.cluster.spec.node_tunnels)):
+        twins = (*clones(nodes), *taken_back(nodes, time.time()), *namesakes(nodes))
+        for finding in (*twins, *cut_off(nodes, there.cluster.spec.node_tunnels)):
             session.warn(f"{finding.what}; {finding.advice}")
 
 

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 # Seconds in which a manager that has started finds its nodes to be down.
 _FOUND_DOWN = 120
+# Seconds for which a displaced machine is named although it is off.
+_TOLD_FOR = 24 * 3600
 
 
 def own_address(info: InfoResponse) -> Iterator[Finding]:
@@ -90,6 +92,24 @@ def clones(nodes: Iterable[Node]) -> Iterator[Finding]:
                 "nodes",
                 f"the machine at {address} is a clone of {node.description.hostname or node.id}, and was refused",
                 "on the clone: change its hostname, restart flota, run flota swarm leave, and join as a new node",
+            )
+
+
+def taken_back(nodes: Iterable[Node], now: float) -> Iterator[Finding]:
+    """Nodes whose newest data may be on a clone that had them until their original returned. `now`: Unix seconds."""
+    from flota.client.human import duration_in_words
+
+    for node in nodes:
+        other = node.displaced_machine
+        # Else it may have been this machine at another address.
+        is_another = bool(node.clones) or other.hardware_id not in ("", node.description.hardware_id)
+        if other.data_path_address in node.clones or (is_another and now < other.lost_at.seconds + _TOLD_FOR):
+            lasted = duration_in_words(other.lost_at.seconds - other.got_at.seconds).lower()
+            yield warning(
+                "nodes",
+                f"the machine at {other.data_path_address} was {node.description.hostname or node.id} for {lasted}, "
+                "until the original returned: what tasks wrote to volumes meanwhile is only there",
+                "copy it from there; or switch the original off, and run flota swarm join MANAGER there",
             )
 
 

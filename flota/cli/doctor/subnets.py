@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.swarm_subnets import replacement, retired_addresses
-from flota.specs.subnets import collisions, overlap, subnets_of
+from flota.specs.subnets import Pools, collisions, in_use, overlap, subnets_of
 from flota.v1.address_ranges import parsed, ranges_of
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network, Node, Task
@@ -25,7 +25,11 @@ def subnets(
         holders = _listed(name for name, some in ranges.items() if overlap([one.subnet], some))
         found.append(collision(one.cause(holders), one.remedy, one.is_movable))
     found += _left_behind(networks, nodes, tasks)
-    return found or [ok(AREA, "no network collides with a node's addresses or routes")]
+    found = found or [ok(AREA, "no network collides with a node's addresses or routes")]
+    if cluster.has_named_pools and not Pools.of(cluster).have_room(1, in_use(networks, ())):
+        what = "the pool is full: there is no subnet for another network, and the nodes' network bridge is outside it"
+        found.append(warning(AREA, what, "name a larger one: flota swarm update --default-addr-pool SUBNET"))
+    return found
 
 
 def collision(cause: str, remedy: str, is_movable: bool) -> Finding:

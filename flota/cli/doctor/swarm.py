@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from flota.cli.doctor.addresses import clones, left_behind, misadvertised, namesakes, own_address
+from flota.cli.doctor.addresses import clones, left_behind, misadvertised, namesakes, own_address, taken_back
 from flota.cli.doctor.backups import backup_findings
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.managers import stuck_managers
@@ -132,6 +132,7 @@ async def cluster(session: Session) -> list[Finding]:
         *left_behind(nodes),
         *misadvertised(nodes),
         *clones(nodes),
+        *taken_back(nodes, time.time()),
         *namesakes(nodes),
         *front_door([each for each in nodes if node_fits(stored.spec.front_door_constraints, each)], routed),
         *(await route_findings(session, stored, nodes) if any(map(asks_for_routes, routed)) else ()),

@@ -169,6 +169,8 @@ class NodeDescription(_message.Message):
     BOOT_ID_FIELD_NUMBER: _builtins.int
     MOVED_AT_FIELD_NUMBER: _builtins.int
     HARDWARE_ID_FIELD_NUMBER: _builtins.int
+    CONFIRMED_AT_FIELD_NUMBER: _builtins.int
+    BRIDGE_SUBNETS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -190,6 +192,8 @@ class NodeDescription(_message.Message):
     """When it got its present address in place of another one (Unix seconds); 0 = never, or it is called by a DNS name."""
     hardware_id: _builtins.str
     """Digest of the UUID that the machine's firmware or hypervisor has given it; a clone has another. Empty = none."""
+    confirmed_at: _builtins.int
+    """When a user has said that this machine is the node, after it was refused as a clone (Unix seconds); 0 = never."""
     @_builtins.property
     def platform(self) -> _types_pb2.Platform: ...
     @_builtins.property
@@ -238,6 +242,10 @@ class NodeDescription(_message.Message):
     def address_ranges(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ranges that it has addresses in or routes to (address_ranges.py): networks keep clear of them."""
 
+    @_builtins.property
+    def bridge_subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """IPv4 subnets that it chose for its own networks (driver bridge), and cannot give up: no network of the swarm is given one."""
+
     def __init__(
         self,
         *,
@@ -265,10 +273,12 @@ class NodeDescription(_message.Message):
         boot_id: _builtins.str = ...,
         moved_at: _builtins.int = ...,
         hardware_id: _builtins.str = ...,
+        confirmed_at: _builtins.int = ...,
+        bridge_subnets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -572,6 +582,7 @@ class Node(_message.Message):
     REPLACED_NODE_ID_FIELD_NUMBER: _builtins.int
     CLONES_FIELD_NUMBER: _builtins.int
     FORMER_MACHINES_FIELD_NUMBER: _builtins.int
+    DISPLACED_MACHINE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     role: _types_pb2.NodeRole.ValueType
     """The role it has; follows spec.desired_role."""
@@ -603,6 +614,10 @@ class Node(_message.Message):
     def former_machines(self) -> _containers.RepeatedCompositeFieldContainer[Global___FormerMachine]:
         """Those that had the node before the present one, the earliest first (manager/dispatcher/clones.py)."""
 
+    @_builtins.property
+    def displaced_machine(self) -> Global___FormerMachine:
+        """The last one that a former machine took the node back from: it has what tasks wrote meanwhile."""
+
     def __init__(
         self,
         *,
@@ -619,10 +634,11 @@ class Node(_message.Message):
         replaced_node_id: _builtins.str = ...,
         clones: _abc.Iterable[_builtins.str] | None = ...,
         former_machines: _abc.Iterable[Global___FormerMachine] | None = ...,
+        displaced_machine: Global___FormerMachine | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "manager_status", b"manager_status", "meta", b"meta", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "description", b"description", "displaced_machine", b"displaced_machine", "manager_status", b"manager_status", "meta", b"meta", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrival_handled", b"arrival_handled", "certificate", b"certificate", "clones", b"clones", "description", b"description", "displaced_machine", b"displaced_machine", "former_machines", b"former_machines", "id", b"id", "manager_status", b"manager_status", "meta", b"meta", "replaced_node_id", b"replaced_node_id", "role", b"role", "spec", b"spec", "status", b"status", "usage", b"usage"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -638,12 +654,17 @@ class FormerMachine(_message.Message):
     DATA_PATH_ADDRESS_FIELD_NUMBER: _builtins.int
     HARDWARE_ID_FIELD_NUMBER: _builtins.int
     LOST_AT_FIELD_NUMBER: _builtins.int
+    GOT_AT_FIELD_NUMBER: _builtins.int
     boot_id: _builtins.str
     """As in NodeDescription."""
     data_path_address: _builtins.str
     hardware_id: _builtins.str
     @_builtins.property
     def lost_at(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def got_at(self) -> _timestamp_pb2.Timestamp:
+        """Only of a displaced one."""
+
     def __init__(
         self,
         *,
@@ -651,10 +672,11 @@ class FormerMachine(_message.Message):
         data_path_address: _builtins.str = ...,
         hardware_id: _builtins.str = ...,
         lost_at: _timestamp_pb2.Timestamp | None = ...,
+        got_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["lost_at", b"lost_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["got_at", b"got_at", "lost_at", b"lost_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "data_path_address", b"data_path_address", "hardware_id", b"hardware_id", "lost_at", b"lost_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "data_path_address", b"data_path_address", "got_at", b"got_at", "hardware_id", b"hardware_id", "lost_at", b"lost_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -179,6 +179,7 @@ class WorkerConfig(_message.Message):
     USERS_FIELD_NUMBER: _builtins.int
     BOOT_ID_FIELD_NUMBER: _builtins.int
     MOVED_AT_FIELD_NUMBER: _builtins.int
+    CONFIRMED_AT_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     hostname: _builtins.str
     identity_directory: _builtins.str
@@ -202,6 +203,7 @@ class WorkerConfig(_message.Message):
     boot_id: _builtins.str
     """As in NodeDescription."""
     moved_at: _builtins.int
+    confirmed_at: _builtins.int
     @_builtins.property
     def managers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Managers, host:port, to begin with."""
@@ -246,10 +248,11 @@ class WorkerConfig(_message.Message):
         users: Global___SubordinateIds | None = ...,
         boot_id: _builtins.str = ...,
         moved_at: _builtins.int = ...,
+        confirmed_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["users", b"users"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "managers", b"managers", "metrics_address", b"metrics_address", "moved_at", b"moved_at", "node_id", b"node_id", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["boot_id", b"boot_id", "cgroup_parent", b"cgroup_parent", "confirmed_at", b"confirmed_at", "data_path_address", b"data_path_address", "data_path_port", b"data_path_port", "engine_labels", b"engine_labels", "generic_resources", b"generic_resources", "hostname", b"hostname", "identity_directory", b"identity_directory", "image_disk_high", b"image_disk_high", "image_disk_low", b"image_disk_low", "image_max_age_seconds", b"image_max_age_seconds", "insecure_registries", b"insecure_registries", "join_addresses", b"join_addresses", "managers", b"managers", "metrics_address", b"metrics_address", "moved_at", b"moved_at", "node_id", b"node_id", "run_directory", b"run_directory", "socket", b"socket", "state_directory", b"state_directory", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -302,6 +305,7 @@ class NodeRecord(_message.Message):
     LISTEN_INTERFACE_FIELD_NUMBER: _builtins.int
     CLONE_REASON_FIELD_NUMBER: _builtins.int
     MOVED_AT_FIELD_NUMBER: _builtins.int
+    CONFIRMED_AT_FIELD_NUMBER: _builtins.int
     listen_address: _builtins.str
     """host:port"""
     advertise_address: _builtins.str
@@ -318,6 +322,8 @@ class NodeRecord(_message.Message):
     """Why this machine is taken for a clone of the node, and takes no part; empty = it is the node."""
     moved_at: _builtins.int
     """When it began to advertise the present address in place of another one (Unix seconds)."""
+    confirmed_at: _builtins.int
+    """As in NodeDescription."""
     @_builtins.property
     def managers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Peer]:
         """The cluster's managers, as last heard of."""
@@ -341,10 +347,11 @@ class NodeRecord(_message.Message):
         listen_interface: _builtins.str = ...,
         clone_reason: _builtins.str = ...,
         moved_at: _builtins.int = ...,
+        confirmed_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "advertise_interface", b"advertise_interface", "advertise_name", b"advertise_name", "clone_reason", b"clone_reason", "data_path_address", b"data_path_address", "data_path_interface", b"data_path_interface", "data_path_port", b"data_path_port", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "listen_interface", b"listen_interface", "managers", b"managers", "moved_at", b"moved_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advertise_address", b"advertise_address", "advertise_interface", b"advertise_interface", "advertise_name", b"advertise_name", "clone_reason", b"clone_reason", "confirmed_at", b"confirmed_at", "data_path_address", b"data_path_address", "data_path_interface", b"data_path_interface", "data_path_port", b"data_path_port", "join_addresses", b"join_addresses", "listen_address", b"listen_address", "listen_interface", b"listen_interface", "managers", b"managers", "moved_at", b"moved_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

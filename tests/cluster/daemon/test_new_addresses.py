@@ -197,6 +197,13 @@ def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> 
     wait_until(lambda: f"{of} Ready {original.address}" in nodes(m1), "the original is the node", step=0.5)
     wait_until(lambda: server(original) and not server(clone), "the task runs on the original alone", step=0.5)
     assert "is a clone" in clone.exec(["flota", "swarm", "join", m1.address], check=False).stderr
+    if of == "w1":
+        assert f"{clone.address} was w1 for" in m1.exec(["flota", "node", "ls"]).stderr
+        lab.kill("w1")
+        clone.flota("swarm", "join", m1.address)
+        lab.start("w1")
+        wait_until(lambda: "is a clone and takes no part" in doctor(original), "the user's choice holds", step=1)
+        assert f"w2 Ready {clone.address}" in nodes(m1)
 
 
 @pytest.mark.soak

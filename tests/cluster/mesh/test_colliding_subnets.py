@@ -40,6 +40,9 @@ def test_renumbering_stops_no_task(make_lab: Callable[..., Lab]) -> None:
     assert "subnet 10.0.0.0/24 of network ingress collides with 10.0.0.0/23" in joined.stderr
     told = [row["advice"] for row in failures(w1, "doctor") if row["what"].startswith("subnets: ")]
     assert told == ["on a manager: flota swarm update --renumber"] * 2
+    viewer = m1.flota("user", "create", "vera", "--role", "viewer", "--ci").strip()
+    seen = w1.exec(["env", f"FLOTA_CREDENTIALS={viewer}", "flota", "doctor"], check=False)
+    assert (seen.returncode, "flota swarm update --renumber" in seen.stdout) == (1, True)
     with Swarm(lab) as swarm:
         [old] = swarm.tasks("web")
         former_vip = json.loads(m1.flota("service", "inspect", "web"))[0]["Endpoint"]["VirtualIPs"][0]["Addr"]
@@ -122,3 +125,28 @@ def test_bridges_avoid_other_nodes_and_come_from_a_named_pool(make_lab: Callable
     wait_until(lambda: w1.exec(["flota", "info"], check=False).returncode == 0, "the worker is back")
     docker("networks/create", {"Name": "own"})
     assert (subnet("bridge"), subnet("own")) == ("10.200.255.0/24", "10.200.254.0/24")
+
+
+def test_bridge_shares_no_subnet_while_the_pool_fills(make_lab: Callable[..., Lab]) -> None:
+    lab = make_lab(1, 0, swarm=False)
+    m1 = lab.nodes["m1"]
+
+    def ask(path: str, *options: str) -> str:
+        return m1.exec(["curl", "-s", "--unix-socket", "/run/flota/docker.sock", *options, f"http://d/{path}"]).stdout
+
+    def holders(subnet: str) -> list[str]:
+        return [one["Name"] for one in json.loads(ask("networks")) if subnet in json.dumps(one["IPAM"])]
+
+    m1.flota("swarm", "init", "--advertise-addr", m1.address, "--default-addr-pool", "10.200.0.0/22")
+    wait_until(lambda: holders("10.200.3.0/24") == ["bridge"], "bridge is at the pool's end")
+    ask("containers/create?name=plain", "--json", json.dumps({"Image": "busybox", "Cmd": ["busybox", "sleep", "999"]}))
+    ask("containers/plain/start", "-XPOST")
+    with Swarm(lab) as swarm:
+        wait_until(lambda: swarm.nodes()["m1"].description.bridge_subnets, "the managers know")
+        for name in ("one", "two"):
+            m1.flota("network", "create", name)
+        assert holders("10.200.3.0/24") == ["bridge"]
+        ask("containers/plain?force=1", "-XDELETE")
+    wait_until(lambda: holders("172.17.0.0/16") == ["bridge"], "bridge has left the pool")
+    assert holders("10.200.3.0/24") == ["two"]
+    assert "the pool is full" in m1.flota("doctor", check=False)

@@ -4,6 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from flota.cli.doctor.addresses import taken_back
 from flota.manager.clock import timestamp
 from flota.manager.dispatcher.clones import BACK_WITHIN, RESTART_WITHIN, RETURN_WITHIN, Clones, Machine, note_machine
 from flota.manager.dispatcher.session import Session
@@ -31,6 +32,9 @@ async def test_a_clone_is_refused_once_the_original_has_shown_that_it_lives(
             await clone.connect(told, original.session_id)
         await original.heartbeat()
     with pytest.raises(AlreadyExists, match=r"db is running at 10\.1\.0\.1"):
+        await clone.connect(told)
+    with pytest.raises(Unavailable):
+        # Old heartbeats prove nothing about a new claim.
         await clone.connect(told)
     await original.heartbeat()
     assert (swarm.state("w1"), swarm.store.nodes.get("w1").description) == (READY, ORIGINAL)
@@ -112,13 +116,18 @@ async def test_an_original_that_returns_takes_the_node_back(swarm: Swarm, clone,
         await swarm.agent("w1").connect(told)
 
 
+def gets(node: Node, machine: Machine, when: float, confirmed_at: int = 0) -> None:
+    told = NodeDescription(confirmed_at=confirmed_at)
+    told.boot_id, told.data_path_address, told.hardware_id = machine
+    note_machine(node, told, when)
+    node.description.CopyFrom(told)
+
+
 def had(*machines: Machine) -> Node:
     """A node as it is stored after these machines had it in turn, at the time 0."""
     node = Node(id="w1")
     for one in machines:
-        note_machine(node, one, 0)
-        told = node.description
-        told.boot_id, told.data_path_address, told.hardware_id = one
+        gets(node, one, 0)
     return Node.FromString(node.SerializeToString())
 
 
@@ -141,3 +150,30 @@ def test_any_leader_knows_who_may_take_the_node_back(before, claimant, when: flo
     live.machine = Machine.of(node.description)
     with nullcontext() if gets_it else pytest.raises(Unavailable):
         Clones().check(node, Machine(*claimant), claimant[1], live, False, 0, when)
+
+
+def test_no_former_machine_takes_the_node_from_one_that_a_user_has_confirmed() -> None:
+    node, live = had(Machine("a", HOME, "x")), Session("w1", "s")
+    live.machine = chosen = Machine("b", AWAY, "y")
+    gets(node, chosen, 1, confirmed_at=1)
+    with pytest.raises(Unavailable):
+        Clones().check(node, Machine("c", HOME, "x"), HOME, live, False, 0, 2)
+
+    live.machine = its_clone = Machine("d", THIRD, "z")
+    gets(node, its_clone, 3, confirmed_at=1)
+    Clones().check(node, chosen, AWAY, live, False, 0, 4)
+
+
+@pytest.mark.parametrize(
+    ("hardware", "clones", "hours", "is_told"),
+    [("y", [], 6, True), ("y", [], 30, False), ("y", [AWAY], 30, True), ("x", [THIRD], 6, True), ("x", [], 6, False)],
+    ids=["it is off", "it has long been off", "it still runs", "behind a router", "one machine with two leases"],
+)
+def test_users_hear_of_the_data_on_a_displaced_clone(hardware: str, clones: list[str], hours: int, is_told) -> None:
+    node = had(Machine("a", HOME, "x"))
+    for hour, machine in ((1, ("b", HOME, "x")), (2, ("c", AWAY, hardware)), (5, ("d", HOME, "x"))):
+        assert not list(taken_back([node], hour * 3600))
+        gets(node, Machine(*machine), hour * 3600)
+    node.clones.extend(clones)
+    told = [one.what for one in taken_back([node], hours * 3600)]
+    assert [f"{AWAY} was w1 for 3 hours" in what for what in told] == [True] * is_told

@@ -37,7 +37,7 @@ async def test_they_avoid_what_any_node_has(swarm: Swarm) -> None:
     await first_is("172.17.0.0/16")
 
 
-async def test_they_avoid_the_swarms_networks_until_the_pool_is_full(swarm: Swarm) -> None:
+async def test_they_avoid_the_swarms_networks_also_when_the_pool_is_full(swarm: Swarm) -> None:
     def name_pool(cluster: Cluster) -> None:
         cluster.address_pools[:], cluster.has_named_pools = ["10.200.0.0/23"], True
 
@@ -51,4 +51,6 @@ async def test_they_avoid_the_swarms_networks_until_the_pool_is_full(swarm: Swar
     await swarm.create(Network(id="last", ipam=[IpamConfig(subnet="10.200.1.0/24")]))
     await offered("10.200.0.0/24")
     await swarm.create(Network(id="first", ipam=[IpamConfig(subnet="10.200.0.0/24")]))
-    await offered("10.200.1.0/24")
+    await offered("172.17.0.0/16")
+    await swarm.create(Network(id="asked", ipam=[IpamConfig(subnet="172.17.3.0/24")]))
+    await offered("172.18.0.0/16")

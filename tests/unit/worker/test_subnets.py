@@ -48,4 +48,10 @@ def test_they_come_from_what_the_managers_offer() -> None:
     assert choose(NetworkSpec(), [moved.subnet], ["10.200.254.7"], offered)[0].subnet == "10.200.253.0/24"
     with pytest.raises(ResourceExhausted, match="--subnet"):
         choose(NetworkSpec(), offered, [], offered)
-    assert for_predefined(PREDEFINED, [], ["10.200.0.0/16"], offered) == moved, "never outside a pool that is full"
+
+
+def test_bridge_rather_leaves_the_pool_than_hide_machines() -> None:
+    offered, inside = ["10.200.255.0/24"], IpamConfig(subnet="10.200.255.0/24", gateway="10.200.255.1")
+    assert for_predefined(PREDEFINED, [], ["10.200.0.0/16"], offered) == PREDEFINED
+    assert for_predefined(inside, [inside.subnet], ["10.200.0.0/16"], offered) == PREDEFINED
+    assert for_predefined(PREDEFINED, [PREDEFINED.subnet, *offered], [], offered) == PREDEFINED
