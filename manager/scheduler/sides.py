@@ -40,5 +40,6 @@ class Sides:
         def weight(side: Collection[str]) -> tuple[int, int]:
             return sum(map(tasks_on, side)), len(side)
 
-        sides = [both | far, both | bare, *({one} for one in alone if not is_cut_off(one))]
-        return (both | far | bare | alone) - max(sides, key=weight)
+        sides: list[set[str]] = [both | far, both | bare, *({one} for one in alone if not is_cut_off(one))]
+        chosen = max(sides, key=weight)
+        return (both | far | bare | alone) - chosen
