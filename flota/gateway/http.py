@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from importlib.metadata import version
 from typing import Any
 from urllib.parse import parse_qsl
@@ -25,6 +26,7 @@ HEADERS = {
 }
 BACKEND = web.AppKey("backend", Backend)
 _FORM = "application/x-www-form-urlencoded"
+_CHUNK = 256 << 10
 # In the request of a user.
 PERSON = "person"
 
@@ -38,6 +40,8 @@ class Call:
         self.backend: Backend = request.get(PERSON) or request.app[BACKEND]
         # The query's, after those of a form in the body.
         self.parameters = request.query
+        self._uploader: asyncio.Task[Any] | None = None
+        self._is_answered = False
 
     @property
     def headers(self) -> dict[str, str]:
@@ -52,6 +56,23 @@ class Call:
             return NEWEST
         major, _, minor = text.partition(".")
         return int(major), int(minor)
+
+    async def upload(self) -> AsyncIterator[bytes]:
+        """The body in pieces, for the task in which gRPC passes it on."""
+        if self._is_answered:
+            raise ConnectionAbortedError("the request is answered")
+        self._uploader = asyncio.current_task()
+        async for data in self.request.content.iter_chunked(_CHUNK):
+            yield data
+
+    async def end_upload(self) -> None:
+        """End the task that reads `upload`, which gRPC leaves waiting after a refusal.
+
+        aiohttp reads the rest of the body so that the client gets to see the answer, and cannot beside another reader.
+        """
+        self._is_answered = True
+        if self._uploader is not None and self._uploader.cancel():
+            await asyncio.wait([self._uploader])
 
     def name(self, part: str = "id") -> str:
         """The name in the path."""

@@ -52,7 +52,10 @@ def _as_aiohttp(handler: Handler, is_upload: bool) -> Web:
         call = Call(request)
         if not is_upload:
             await call.read_form()
-        return await handler(call)
+        try:
+            return await handler(call)
+        finally:
+            await call.end_upload()
 
     return adapted
 

@@ -17,7 +17,6 @@ from flota.specs.docker_api.values import time_of
 from flota.v1.containers_pb2 import ReadArchiveMessage, ReadArchiveRequest, WriteArchiveRequest
 
 _STAT = "X-Docker-Container-Path-Stat"
-_CHUNK = 256 << 10
 
 
 async def _local_and_path(call: Call) -> tuple[container.Local, str]:
@@ -81,7 +80,7 @@ async def write(call: Call) -> web.StreamResponse:
 
     async def parts() -> AsyncIterator[WriteArchiveRequest]:
         yield WriteArchiveRequest(start=start)
-        async for data in call.request.content.iter_chunked(_CHUNK):
+        async for data in call.upload():
             yield WriteArchiveRequest(data=data)
 
     await call.backend.containers.WriteArchive(parts())

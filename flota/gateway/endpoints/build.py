@@ -29,7 +29,6 @@ from flota.v1.local_pb2 import (
 )
 
 _FAILED_RUN = re.compile(r"line \d+: RUN (.*): exit status (\d+)$")
-_CHUNK = 256 << 10
 
 
 async def build(call: Call) -> web.StreamResponse:
@@ -42,7 +41,7 @@ async def build(call: Call) -> web.StreamResponse:
 
     async def parts() -> AsyncIterator[BuildImageRequest]:
         yield BuildImageRequest(options=options)
-        async for data in call.request.content.iter_chunked(_CHUNK):
+        async for data in call.upload():
             yield BuildImageRequest(data=data)
 
     going = call.backend.agent.BuildImage(parts())

@@ -38,8 +38,6 @@ from flota.v1.local_pb2 import (
 from flota.v1.platforms import normal_architecture
 from flota.v1.types_pb2 import Platform
 
-_CHUNK = 256 << 10
-
 
 def reference_of(name: str, tag: str) -> str:
     """fromImage and tag of a query as one name; a digest may be the tag."""
@@ -108,7 +106,7 @@ async def _import(call: Call) -> web.StreamResponse:
 
     async def parts() -> AsyncIterator[ImportImageRequest]:
         yield ImportImageRequest(options=options)
-        async for data in call.request.content.iter_chunked(_CHUNK):
+        async for data in call.upload():
             yield ImportImageRequest(data=data)
 
     made = await call.backend.agent.ImportImage(parts())
@@ -225,7 +223,7 @@ async def load(call: Call) -> web.StreamResponse:
             raise Unsupported(f"invalid platform {other}: images are loaded for {own.os}/{own.architecture} only")
 
     async def parts() -> AsyncIterator[LoadImageRequest]:
-        async for data in call.request.content.iter_chunked(_CHUNK):
+        async for data in call.upload():
             yield LoadImageRequest(data=data)
 
     loading = call.backend.agent.LoadImage(parts())

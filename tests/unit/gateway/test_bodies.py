@@ -1,14 +1,17 @@
 """How large a request's body may be on Docker's API, and what forms in it mean. Client and server are under one cap."""
 
+import asyncio
 import math
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import aiohttp
+import grpc
 from aiohttp import web
 
 from flota.gateway.backend import Backend
+from flota.gateway.endpoints import images
 from flota.gateway.http import Call, answer
 from flota.gateway.server import application
 from tests.bounded import bounded
@@ -74,3 +77,32 @@ async def test_parameters_of_a_form_count(tmp_path: Path) -> None:
     finally:
         await runner.cleanup()
         await backend.close()
+
+
+async def test_a_slow_client_may_send_the_rest_of_a_refused_upload(tmp_path: Path) -> None:
+    """Docker's client shows a broken pipe instead of the answer if the connection closes under its upload."""
+
+    async def refuse(requests: Any, context: Any) -> None:
+        await context.read()
+        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "no room")
+
+    daemon = grpc.aio.server()
+    methods = {"LoadImage": grpc.stream_unary_rpc_method_handler(refuse)}
+    daemon.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("flota.v1.Agent", methods)])
+    daemon.add_insecure_port(f"unix://{tmp_path}/flota.sock")
+    await daemon.start()
+    backend = Backend(f"unix://{tmp_path}/flota.sock")
+    runner = web.AppRunner(application(backend, images.ROUTES, lambda _: None))
+    await runner.setup()
+    await web.UnixSite(runner, str(tmp_path / "docker.sock")).start()
+    reader, writer = await asyncio.open_unix_connection(tmp_path / "docker.sock")
+    try:
+        writer.write(b"POST /images/load HTTP/1.1\r\nHost: docker\r\nContent-Length: 8\r\n\r\nhalf")
+        assert b"no room" in await reader.readuntil(b"}")
+        writer.write(b"restGET /next HTTP/1.1\r\nHost: docker\r\n\r\n")
+        assert b"page not found" in await reader.readuntil(b"}")
+    finally:
+        writer.close()
+        await runner.cleanup()
+        await backend.close()
+        await daemon.stop(None)
