@@ -4,7 +4,8 @@ SHELL := /bin/bash
 
 PYTHON := .venv/bin/python
 PROTOS := $(wildcard proto/flota/v1/*.proto)
-JOBS ?= 2
+# Labs wait for much of their time: two cores carry three.
+JOBS ?= 3
 SEEDS ?= 2000
 
 .PHONY: help python runtime setup packaging demo check test lint types bench soak storm fmt proto docs deb repository deb-test vm-test machine-test man screenshots clean
