@@ -112,7 +112,10 @@ def test_a_double_click_sends_a_form_once(lab: Lab, browser: Browser) -> None:
     page.get_by_role("form", name="Invite a user").get_by_label("Name").fill("dirk")
     page.get_by_role("button", name="Invite", exact=True).evaluate(twice)
     expect(page.locator("#link")).to_be_visible()
-    assert len(re.findall(r"InviteUser.*dirk", lab.nodes["m1"].flota("audit"))) == 1
+    # Records are stored in order, and a moment late.
+    invite(lab, "dieter", "--role", "viewer")
+    audit = wait_until(lambda: "dieter" in (text := lab.nodes["m1"].flota("audit")) and text, "the last is recorded")
+    assert len(re.findall(r"InviteUser.*dirk", audit)) == 1
 
 
 def test_an_operator_changes_the_own_stack(lab: Lab, root: str, browser: Browser) -> None:
