@@ -131,6 +131,10 @@ class Assignments:
 
     # What is so now.
 
+    def may_be_apart(self, node: Node) -> bool:
+        """Whether required tunnels may keep it from other nodes; in constant time."""
+        return self._apart.would_concern(standing_of(node, self._wan.policy))
+
     def complete(self, node_id: str) -> Iterator[AssignmentChange]:
         """Everything the node needs, in an order in which nothing comes before what it rests on."""
         tasks = [task for task in self._tables.tasks.by("node", node_id) if _is_assigned(task)]

@@ -38,6 +38,10 @@ class NodesApart:
     def _apart_from(self, own: Standing | None) -> list[Standing]:
         return [] if own is None else list(filter(own.is_apart_from, self._kinds))
 
+    def would_concern(self, standing: Standing) -> bool:
+        """Whether a node of this standing may be apart from any, also before `set_node` has it."""
+        return bool(self._apart_from(standing))
+
     def concerns(self, node_id: str) -> bool:
         """Whether the node may be apart from any."""
         return bool(self._apart_from(self._standings.get(node_id)))

@@ -216,7 +216,8 @@ class Term:
 
     def _warnings_at_join(self, node_id: str) -> list[str]:
         node = self._store.nodes.get(node_id)
-        if node is None or not is_new(node, self._clock.now()):
+        # `cuts_at` reads all nodes, and many may join at once.
+        if node is None or not is_new(node, self._clock.now()) or not self._assignments.may_be_apart(node):
             return []
         return [f"{cut.cause}; {cut.remedy}" for cut in cuts_at(node_id, self._store.nodes, self._spec().node_tunnels)]
 

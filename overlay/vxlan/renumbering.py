@@ -13,15 +13,22 @@ from collections.abc import Collection, Iterator
 from ipaddress import ip_address
 
 from flota.overlay.addresses import INNER_ADDRESS, Interface, interface
-from flota.overlay.kernel.links import address_on, address_removal, default_route, prefix_route, route_removal
+from flota.overlay.kernel.links import (
+    STATIC_ROUTE,
+    address_on,
+    address_removal,
+    default_route,
+    prefix_route,
+    route_removal,
+)
 from flota.overlay.kernel.netlink import Message, RouteSocket
 from flota.overlay.kernel.rtnetlink import Answer
 from flota.overlay.vxlan.underlay import gateways, other_subnets
 from flota.v1.objects_pb2 import Network
 
 _MAIN_TABLE, _LOOPBACK = 254, 1
-# RTPROT_KERNEL, RTPROT_STATIC. What a task's own programs add with `ip route` has another origin, and stays.
-_KERNEL, _STATIC = 2, 4
+# RTPROT_KERNEL. What a task's own programs add with `ip route` has neither this origin nor ours, and stays.
+_KERNEL = 2
 
 
 def layout(network: Network) -> tuple[str, ...]:
@@ -45,7 +52,7 @@ def prune_bridge(routes: RouteSocket, bridge: int, network: Network, connected: 
     stale = _addresses_on(routes, bridge) - set(gateways(network))
     routes.send(address_on(_LOOPBACK, str(one.ip), "lo") for one in stale if str(one.ip) in connected)
     routes.send(address_removal(bridge, str(one)) for one in stale)
-    ours = [route for route in _routes_on(routes, bridge) if route.fields["proto"] == _STATIC]
+    ours = [route for route in _routes_on(routes, bridge) if route.fields["proto"] == STATIC_ROUTE]
     routes.send(_removals(ours, bridge, _routed(network)))
 
 
@@ -86,7 +93,7 @@ def follow_in_task(routes: RouteSocket, network: Network, addresses: Collection[
     ways_out = [one.ip for one in gateways(network) if one.version == 4]
     is_stale = any(
         not route.fields["dst_len"]
-        and route.fields["proto"] == _STATIC
+        and route.fields["proto"] == STATIC_ROUTE
         and ip_address(route.attributes.get("RTA_GATEWAY", own)) not in ways_out
         for route in present
     )
@@ -95,7 +102,7 @@ def follow_in_task(routes: RouteSocket, network: Network, addresses: Collection[
     ours = [
         route
         for route in present
-        if route.fields["proto"] in (_KERNEL, _STATIC) and route.attributes.get("RTA_PREFSRC") == own
+        if route.fields["proto"] in (_KERNEL, STATIC_ROUTE) and route.attributes.get("RTA_PREFSRC") == own
     ]
     subnets = (str(interface("network.ipam.subnet", one.subnet).network) for one in network.ipam)
     routes.send(_removals(ours, index, {*subnets, *network.retired.in_use}))
