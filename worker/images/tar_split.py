@@ -10,6 +10,7 @@ Files are read in a thread that is chrooted into the layer, so no link in it lea
 """
 
 import hashlib
+import io
 import os
 import struct
 import threading
@@ -120,19 +121,27 @@ def _content(path: bytes, offset: int, size: int) -> Iterator[bytes]:
 
 
 class _Entries:
-    """The decompressed recipe."""
+    """Reads the decompressed recipe. The cost of a read depends on its size, not on the amount of buffered data."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._zlib = zlib.decompressobj()
-        self._buffer = b""
+        self._buffer = io.BytesIO()
 
     def read(self, size: int) -> bytes:
-        """Exactly `size` bytes; fewer only at the end."""
-        while len(self._buffer) < size:
-            more = self._zlib.decompress(self._zlib.unconsumed_tail or self._file.read(64 << 10), _CHUNK)
-            if not more and (self._zlib.eof or not self._zlib.unconsumed_tail):
-                break
-            self._buffer += more
-        data, self._buffer = self._buffer[:size], self._buffer[size:]
+        """Return exactly `size` bytes, or fewer at the end of the recipe."""
+        data = self._buffer.read(size)
+        while len(data) < size and self._refill():
+            data += self._buffer.read(size - len(data))
         return data
+
+    def _refill(self) -> bool:
+        """Decompress the next chunk into the buffer. Returns False at the end of the recipe."""
+        while not self._zlib.eof:
+            compressed = self._zlib.unconsumed_tail or self._file.read(64 << 10)
+            if data := self._zlib.decompress(compressed, _CHUNK):
+                self._buffer = io.BytesIO(data)
+                return True
+            if not compressed:
+                break
+        return False

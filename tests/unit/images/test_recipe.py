@@ -4,6 +4,7 @@ import io
 import os
 import subprocess
 import tarfile
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -73,6 +74,24 @@ def test_a_recipe_is_small(tmp_path: Path) -> None:
     data = tar([(f"file{number}", os.urandom(1000)) for number in range(500)])
     assert there_and_back(data, tmp_path) == data
     assert (tmp_path / "recipe").stat().st_size < len(data) / 20
+
+
+def test_replay_does_not_copy_its_buffer_for_each_file(tmp_path: Path) -> None:
+    data = tar([(f"modules/{number}.js", b"%d" % number) for number in range(1500)])
+    assert there_and_back(data, tmp_path) == data
+    allocated = []
+
+    def measure(part: bytes) -> None:
+        current, peak = tracemalloc.get_traced_memory()
+        allocated.append(peak - current)
+        tracemalloc.reset_peak()
+
+    tracemalloc.start()
+    try:
+        tar_split.replay(tmp_path / "recipe", tmp_path / "layer", sha256(data), measure)
+    finally:
+        tracemalloc.stop()
+    assert sum(allocated) < 20 * len(data)
 
 
 def test_what_cannot_be_made_again_is_refused(tmp_path: Path) -> None:
