@@ -39,6 +39,7 @@ class LeaderRouter:
         self._stopping = False
         self._address = ""
         self._channel: grpc.aio.Channel | None = None
+        self._channel_version: tuple[int, ...] = ()
         # Channels to the same leader with older certificates. Their calls go on; gRPC closes a channel without
         # references.
         self._former: WeakSet[grpc.aio.Channel] = WeakSet()
@@ -77,11 +78,13 @@ class LeaderRouter:
             raise TurnedAway("this manager is stopping")
         if address != self._address:
             self._forget()
-        if self._channel is not None and self._identity.reload():
+        self._identity.reload()
+        if self._channel is not None and self._channel_version != self._identity.version:
             self._former.add(self._channel)
             self._channel = None
         if self._channel is None:
             self._address, self._channel = address, node_channel(self._identity, address)
+            self._channel_version = self._identity.version
         return self._channel
 
     def trouble(self) -> FlotaError | None:

@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import grpc.aio
@@ -23,7 +24,7 @@ from flota.rpc.auth.identity import Identity
 _LOOK_SECONDS = 30.0
 
 
-async def _until_input_ends(identity: Identity) -> None:
+async def _until_input_ends(identity: Identity, served_version: tuple[int, ...]) -> None:
     """Also return when this manager's identity was replaced.
 
     The daemon then restarts this process with the new identity and its root CA.
@@ -35,7 +36,8 @@ async def _until_input_ends(identity: Identity) -> None:
         with suppress(TimeoutError):
             if not await asyncio.wait_for(lines.read(1 << 16), _LOOK_SECONDS):
                 return
-        if identity.reload():
+        identity.reload()
+        if identity.version != served_version:
             return
 
 
@@ -43,7 +45,7 @@ async def _serve(daemon: str, listen: str, tls: Path, identity: Path) -> int:
     session = Session(daemon)
     try:
         own = Identity(identity)
-        await serve_people(session, listen, tls, own, lambda: _until_input_ends(own))
+        await serve_people(session, listen, tls, own, partial(_until_input_ends, own, own.version))
     except (ClientError, OSError, grpc.aio.AioRpcError) as failure:
         return child.failed(str(failure))
     finally:

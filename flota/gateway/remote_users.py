@@ -50,6 +50,7 @@ class ManagerHere:
         self._directory = identity
         self._identity: Identity | None = None
         self._channel: grpc.aio.Channel | None = None
+        self._channel_version: tuple[int, ...] = ()
         # Channels with earlier certificates, kept for their open calls: gRPC closes a channel without references.
         self._former: WeakSet[grpc.aio.Channel] = WeakSet()
 
@@ -61,7 +62,8 @@ class ManagerHere:
         try:
             if self._identity is None:
                 self._identity = Identity(self._directory)
-            if self._identity.reload() and self._channel is not None:
+            self._identity.reload()
+            if self._channel is not None and self._channel_version != self._identity.version:
                 self._former.add(self._channel)
                 self._channel = None
         except (FileNotFoundError, ValueError):
@@ -79,6 +81,7 @@ class ManagerHere:
                 raise Unavailable("this manager does not know yet where it can be reached: try again in a moment")
             if self._channel is None:
                 self._channel = node_channel(self._identity, address)
+                self._channel_version = self._identity.version
         return self._channel
 
     async def certificate(self, request: bytes, names: Sequence[str]) -> IssueServerCertificateResponse:

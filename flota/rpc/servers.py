@@ -83,14 +83,17 @@ def node_server(
     see OpenStreams.
     `audit` is called for calls that change something. Raises OSError when the address cannot be had.
     """
-    shown: Trust | None = None
+    served_version = identity.version
+    served_trust: Trust | None = None
 
     def configuration() -> grpc.ServerCertificateConfiguration | None:
-        nonlocal shown
-        now = trust()
-        if not identity.reload() and now is shown:
+        nonlocal served_version, served_trust
+        # Reload first: `trust` may read its root from the identity.
+        identity.reload()
+        version, now = identity.version, trust()
+        if version == served_version and now is served_trust:
             return None
-        shown = now
+        served_version, served_trust = version, now
         roots = b"".join((now.root_pem, *(pem for pem, _ in now.joiners), *now.invited, now.former_root_pem))
         return grpc.ssl_server_certificate_configuration([(identity.key_pem, identity.certificate_pem)], roots)
 

@@ -340,6 +340,7 @@ class Membership:
 
     async def _until_replaced(self, link: Link, serving: asyncio.Task[None]) -> None:
         """Until the certificate that the link shows is not this node's any longer. Raises what ends the session."""
+        reported_root = self._identity.root_pem
         while self._identity.certificate_pem == link.certificate_pem:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_LOOK):
@@ -348,9 +349,11 @@ class Membership:
                 raise link.lost
             # The daemon takes the files away when the node leaves.
             with suppress(FileNotFoundError):
-                if self._identity.reload() and self._identity.certificate_pem == link.certificate_pem:
-                    # Only the root has changed, which the description reports to managers.
-                    self._description.refresh()
+                self._identity.reload()
+            if self._identity.root_pem != reported_root and self._identity.certificate_pem == link.certificate_pem:
+                # Only the root has changed, which the description reports to managers.
+                reported_root = self._identity.root_pem
+                self._description.refresh()
 
     async def _succeed(self, address: str, link: Link, serving: asyncio.Task[None]) -> Link:
         """Another link to the same manager that shows the newest certificate and has the session.

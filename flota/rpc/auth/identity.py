@@ -31,27 +31,30 @@ _FILES = ("root.pem", "key.pem", _CERTIFICATE)
 
 
 class Identity:
-    """A node's certificate and key, as of the last look at the directory."""
+    """A node's certificate and key, as of the last `reload`. `version` changes whenever the files are replaced."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._stamp: tuple[int, ...] = ()
+        self.version: tuple[int, ...] = ()
         self.reload()
 
-    def reload(self) -> bool:
-        """Look whether the files were replaced; True when they were. Raises FileNotFoundError, ValueError."""
+    def reload(self) -> None:
+        """Read the files again if they were replaced. Raises FileNotFoundError, ValueError.
+
+        Several components share one Identity and any of them may reload it first, so a component that needs to notice
+        a renewal compares `version` with the version that it last used.
+        """
         status = (self.directory / _CERTIFICATE).stat()
-        stamp = (status.st_mtime_ns, status.st_ino)
-        if stamp == self._stamp:
-            return False
+        version = (status.st_mtime_ns, status.st_ino)
+        if version == self.version:
+            return
         self.root_pem, self.key_pem, self.certificate_pem = ((self.directory / name).read_bytes() for name in _FILES)
         subject = x509_facts.read(self.certificate_pem).subject
         self.node_id = subject.get(x509_facts.COMMON_NAME, "")
         self.cluster_id = subject.get(x509_facts.ORGANIZATION, "")
         self.role = role_of_unit(subject.get(x509_facts.ORGANIZATIONAL_UNIT, ""))
         self.__dict__.pop("certificate", None)
-        self._stamp = stamp
-        return True
+        self.version = version
 
     @cached_property
     def certificate(self) -> "x509.Certificate":

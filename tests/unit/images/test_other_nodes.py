@@ -5,6 +5,7 @@ import io
 import json
 import os
 import platform
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -53,11 +54,14 @@ class Cluster:
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
         self.directory, self._stack = directory, stack
-        self.root_pem, key = create_root()
-        self._signer = Signer(self.root_pem, key)
+        self.rotate_root()
         self.hosts: dict[str, str] = {}
         self.removed: set[str] = set()
         self.leader = ImageHolders(Random(1), lambda node_id: self.hosts.get(node_id, ""), lambda _: platform.machine())
+
+    def rotate_root(self) -> None:
+        self.root_pem, key = create_root()
+        self._signer = Signer(self.root_pem, key)
 
     def identity(self, node_id: str) -> Identity:
         request, key = create_request()
@@ -119,6 +123,36 @@ async def test_a_node_gets_an_image_from_another_one(cluster: Cluster) -> None:
     await three.remove(PINNED)
     with pytest.raises(ImageNotFound):
         await three.find(APP.id)
+
+
+async def test_the_image_server_presents_a_renewed_certificate(cluster: Cluster) -> None:
+    one = await cluster.node("n1", "127.0.0.11")
+    await one.load(parts(docker_save([(APP, ["app:latest"])])))
+    host, _, port = cluster.leader.find(APP.id, "n2").holders[0].address.rpartition(":")
+    client = cluster.identity("n2").directory
+    context = ssl.create_default_context(cafile=client / "root.pem")
+    context.load_cert_chain(client / "cert.pem", client / "key.pem")
+    context.set_alpn_protocols(["h2"])
+
+    renewed = cluster.identity("n1")
+    # A pull opens a channel, which reloads the identity that the server shares.
+    two = await cluster.node("n2", "127.0.0.12")
+    await two.load(parts(docker_save([(MadeImage([BASE]), ["base:latest"])])))
+    await one.provide(f"base:latest@{MadeImage([BASE]).id}")
+
+    _, writer = await asyncio.open_connection(host, int(port), ssl=context, server_hostname="n1")
+    presented = int(writer.get_extra_info("peercert")["serialNumber"], 16)
+    writer.transport.abort()
+    assert presented == renewed.certificate.serial_number
+
+
+async def test_the_image_server_follows_a_rotated_root(cluster: Cluster) -> None:
+    one = await cluster.node("n1", "127.0.0.11")
+    await one.load(parts(docker_save([(APP, ["app:latest"])])))
+    cluster.rotate_root()
+    cluster.identity("n1")
+    two = await cluster.node("n2", "127.0.0.12")
+    assert (await two.provide(PINNED)).id == APP.id
 
 
 async def test_what_is_there_is_not_sent_again(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,16 +25,21 @@ def fits(identity: Identity) -> bool:
     return key.public_key().public_bytes(*shown) == identity.certificate.public_key().public_bytes(*shown)
 
 
-def test_what_is_stored_is_read_and_a_replacement_is_noticed_once(tmp_path: Path) -> None:
+def test_what_is_stored_is_read_and_a_replacement_changes_the_version(tmp_path: Path) -> None:
     Identity.store(tmp_path / "identity", *issue("n1"))
     identity = Identity(tmp_path / "identity")
     assert (identity.node_id, identity.cluster_id, identity.is_manager) == ("n1", "c1", False)
-    assert not identity.reload()
+    first = identity.version
+    identity.reload()
+    assert identity.version == first
     Identity.store(tmp_path / "identity", *issue("n2"))
-    assert identity.reload()
+    identity.reload()
+    assert identity.version != first
+    second = identity.version
     assert identity.node_id == "n2"
     assert fits(identity)
-    assert not identity.reload()
+    identity.reload()
+    assert identity.version == second
     assert {path.name for path in (tmp_path / "identity").iterdir()} == {"cert.pem", "key.pem", "root.pem"}
     assert (tmp_path / "identity/key.pem").stat().st_mode & 0o077 == 0
 
