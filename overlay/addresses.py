@@ -23,6 +23,7 @@ MAX_UPLINKS = 8192
 UPLINK_RANGE_IPV6 = "fd7a:f108::/64"
 # What programs in the ingress network's own namespace connect from. Unlike a gateway it never moves.
 INNER_ADDRESS = "169.254.191.1"
+NODE_MAC_PREFIX = b"\x02\x66"
 _HOPS_IPV6 = int(ipaddress.IPv6Address("fd7a:f108:0:1::"))
 
 
@@ -38,7 +39,7 @@ def interface(field: str, value: str) -> Interface:
 @lru_cache(maxsize=4096)
 def node_mac(vtep: str) -> str:
     """MAC of a node's own end on every network: 02:66 and its VXLAN endpoint's address."""
-    return mac_text(b"\x02\x66" + four_bytes(vtep))
+    return mac_text(NODE_MAC_PREFIX + four_bytes(vtep))
 
 
 @lru_cache(maxsize=4096)

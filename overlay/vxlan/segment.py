@@ -35,6 +35,7 @@ from flota.overlay.addresses import (
     version_of,
 )
 from flota.overlay.errors import KernelRefused
+from flota.overlay.firewall import ingress_isolation
 from flota.overlay.firewall import rules as firewall
 from flota.overlay.kernel import libnftables, namespaces, netlink, sockets
 from flota.overlay.kernel.links import (
@@ -270,6 +271,10 @@ class Segment:
         Returns whether ports have to be published again. Raises KernelRefused.
         """
         self._entries.versions = versions(network, self._underlay)
+        if network.spec.ingress:
+            with namespaces.entered(self._path, self._underlay.home):
+                if not ingress_isolation.is_loaded(libnftables.load("list tables")):
+                    libnftables.load(ingress_isolation.rules())
         if not is_local(network.spec):
             if self._routes.link("vxlan0") is None:
                 self._join_underlay(network, tunnels)
@@ -318,7 +323,7 @@ class Segment:
         self._entries.bridge = self._routes.link("br0") or 0
         if not network.spec.internal:
             self.add_gateways(network)
-            libnftables.load(firewall.network_rules())
+            libnftables.load(firewall.network_rules() + (ingress_isolation.rules() if network.spec.ingress else ""))
 
     def _set_up(self) -> None:
         """Settings of the namespace that the calling thread is in."""

@@ -122,7 +122,7 @@ _TRIALS: tuple[tuple[str, Sequence[str], bool, str], ...] = (
         True,
         "modprobe vxlan",
     ),
-    ("nftables", ("unshare", "-n", "nft", "add", "table", "inet", "try"), True, "modprobe nf_tables"),
+    ("nftables", ("unshare", "-n", "nft", "add table inet try; add table bridge try"), True, "modprobe nf_tables"),
     (
         "WireGuard",
         ("unshare", "-n", "ip", "link", "add", "try0", "type", "wireguard"),
