@@ -45,7 +45,7 @@ from flota.base.own_memory import shorten_garbage_collection
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
+from flota.manager.leader_loops import LeaderLoop, leader_loops
 from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.store import Store, Transaction

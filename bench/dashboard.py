@@ -13,8 +13,8 @@ import time
 from flota.dashboard import overview
 from flota.dashboard.cluster import Tables
 from flota.dashboard.pages import environment, parts_of
-from flota.dashboard.pictures import Pictures, summarize
 from flota.dashboard.rights import Rights
+from flota.dashboard.view_models import Pictures, summarize
 from flota.v1.enums import settle_enums
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState

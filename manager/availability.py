@@ -11,6 +11,10 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.specs_pb2 import NodeSpec
 from flota.v1.types_pb2 import NodeAvailability, NodeState
 
+# The longest time in seconds that a worker needs to find a new leader: its pause between attempts, a slow connection,
+# and two managers that answer but have no leader (worker/agent/managers.py).
+LEADER_FOUND_WITHIN = 30.0
+
 Availability: TypeAlias = "NodeAvailability.ValueType"
 
 # Seconds after a node's return in which another loss is one in a row.

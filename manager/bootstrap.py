@@ -14,7 +14,7 @@ from flota.manager.ca.join import IssuedIdentity
 from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken, root_digest
 from flota.rpc.auth.unlock_keys import new_unlock_key
-from flota.specs.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, Pools, overlap, spare_range
+from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, Pools, overlap, spare_range
 from flota.v1.address_ranges import Range, parsed
 from flota.v1.features import LEVEL
 from flota.v1.ids import new_id

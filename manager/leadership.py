@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from flota.base.background import TaskGroup, essential
-from flota.manager.orchestrator.leader import LeaderLoop
+from flota.manager.leader_loops import LeaderLoop
 from flota.manager.raft.interface import RaftError
 from flota.manager.raft.node import RaftNode
 

@@ -30,21 +30,11 @@ from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
 from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.addresses import FloatingAddresses
-from flota.manager.controllers.backups.calls import BackupCalls
-from flota.manager.controllers.backups.jobs import BackupJobs
-from flota.manager.controllers.backups.loop import BackupLoop
-from flota.manager.controllers.copies.loop import Copies
-from flota.manager.controllers.copies.nodes import CalledNodes
-from flota.manager.controllers.copies.service import VolumeCopies
 from flota.manager.controllers.features import Features
-from flota.manager.controllers.following.images import FollowedImages
-from flota.manager.controllers.following.loop import FollowedStacks
-from flota.manager.controllers.following.repository import Repositories
-from flota.manager.controllers.leases import WriterLeases
+from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.manager.controllers.git_sync.repository import Repositories
+from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.load import LoadController
-from flota.manager.controllers.moves.loop import Moves
-from flota.manager.controllers.moves.nodes import CalledTransferNodes
-from flota.manager.controllers.moves.service import VolumeMoves
 from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.controllers.prefetching import Prefetcher
 from flota.manager.controllers.roles import RoleManager
@@ -52,16 +42,16 @@ from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.dispatcher.image_keeper import ImageKeeper
-from flota.manager.dispatcher.silent_nodes import SilentNodes
+from flota.manager.dispatcher.images.replicator import ImageKeeper
+from flota.manager.dispatcher.liveness.unreachable_nodes import SilentNodes
+from flota.manager.leader_loops import LeaderLoop, leader_loops
 from flota.manager.leadership import LeaderSupervisor
 from flota.manager.logbroker import LogBroker
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
-from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls, VolumeCalls
+from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls
 from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
-from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
@@ -69,6 +59,17 @@ from flota.manager.raft.node import RaftNode
 from flota.manager.raft.transport import RaftTransport
 from flota.manager.routing import LeaderRouter
 from flota.manager.store import Store, WatchClosed
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.loop import BackupLoop
+from flota.manager.volumes.copies.loop import Copies
+from flota.manager.volumes.copies.nodes import CalledNodes
+from flota.manager.volumes.copies.service import VolumeCopies
+from flota.manager.volumes.leases import WriterLeases
+from flota.manager.volumes.moves.loop import Moves
+from flota.manager.volumes.moves.nodes import CalledTransferNodes
+from flota.manager.volumes.moves.service import VolumeMoves
+from flota.manager.volumes.node_calls import VolumeCalls
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import FlotaError, Unavailable

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from flota.specs.convergence import Goal
+from flota.specs.services.convergence import Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import Plan, Step

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from flota.specs import release_settings
 from flota.specs.defaults import PARALLELISM
 from flota.specs.errors import BadValue
-from flota.specs.release_values import set_values, syntax_of, texts_of
-from flota.specs.syntax.backups import plan_of, plan_tree
+from flota.specs.rollout import settings as release_settings
+from flota.specs.rollout.values import set_values, syntax_of, texts_of
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.routes import parse_route, route_text
 from flota.specs.syntax.traefik import routes_of_labels
 from flota.specs.syntax.units import duration_message, format_duration, nanoseconds_of, parse_duration
+from flota.specs.volumes.backup_syntax import plan_of, plan_tree
 from flota.specs.words import word, words
 from flota.stacks.compose.tree import Map, Spot
 from flota.v1.schedules_pb2 import Schedule

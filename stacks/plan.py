@@ -17,10 +17,10 @@ from typing import Any, Literal, cast
 from google.protobuf.json_format import MessageToDict
 
 from flota.specs.defaults import with_defaults
-from flota.specs.replicas import most_replicas
 from flota.specs.schedules import asks_for_runs
-from flota.specs.service_tasks import comparable, is_another
-from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
+from flota.specs.services.replicas import most_replicas
+from flota.specs.services.service_tasks import comparable, is_another
+from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.model import Stack, StackState
 from flota.stacks.translation.adapting import adapted, network_differences
 from flota.stacks.translation.back import mounts_of, network_tree, service_tree, short_name, unsupported, volume_tree

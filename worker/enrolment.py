@@ -30,7 +30,6 @@ from flota.worker.autonomy import Autonomy
 from flota.worker.images.nodes import serving
 from flota.worker.images.nodes.fetching import OtherNodes
 from flota.worker.images.store import ImageStore
-from flota.worker.leases import LeaseLink, Leases
 from flota.worker.load import LoadReporter
 from flota.worker.logs import LogPublisher, TaskLog
 from flota.worker.logs.entries import AccessParser
@@ -39,7 +38,8 @@ from flota.worker.runtime.runtime import Runtime
 from flota.worker.saved_networks import SavedNetworks
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.tasks.tasks import Tasks
-from flota.worker.volume_calls import described, without_credentials
+from flota.worker.volumes.calls import described, without_credentials
+from flota.worker.volumes.leases import LeaseLink, Leases
 
 # proc(5); names after two lines of headings, each with a colon.
 _DEVICES = Path("/proc/self/net/dev")

@@ -51,15 +51,12 @@ from flota.v1.types_pb2 import TaskStatus
 from flota.worker import metrics
 from flota.worker.agent.description import describe
 from flota.worker.agent.membership import SessionMessages
-from flota.worker.backups.calls import BackupServicer
 from flota.worker.building.builder import Builder
 from flota.worker.building.calls import BuildCalls
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.calls.tasks import TaskServicer
 from flota.worker.calls.upgrades import UpgradeServicer
 from flota.worker.container_metrics import ContainerMetrics, Observer
-from flota.worker.copies.calls import RoundCalls
-from flota.worker.copies.shadows import Shadows
 from flota.worker.disk_use import usage_of
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
@@ -69,7 +66,6 @@ from flota.worker.images.calls import ImageCalls
 from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
 from flota.worker.images.store import ImageStore
-from flota.worker.leases import Leases
 from flota.worker.logs import TaskLog
 from flota.worker.logs.changes import Changes
 from flota.worker.runtime.container import Phase
@@ -88,11 +84,15 @@ from flota.worker.tasks.secret_files import SecretFiles
 from flota.worker.tasks.state_machine import is_over
 from flota.worker.tasks.tasks import Tasks
 from flota.worker.tasks.template import NodeFacts, as_it_runs
-from flota.worker.transfer.calls import TransferCalls
-from flota.worker.volume_calls import VolumeCalls
-from flota.worker.volume_copies import Copies
-from flota.worker.volume_users import ServiceUsers, service_users
-from flota.worker.volumes import Volumes
+from flota.worker.volumes.backups.calls import BackupServicer
+from flota.worker.volumes.calls import VolumeCalls
+from flota.worker.volumes.copies.calls import RoundCalls
+from flota.worker.volumes.copies.snapshots import Shadows
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.leases import Leases
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer.calls import TransferCalls
+from flota.worker.volumes.users import ServiceUsers, service_users
 
 _log = structlog.get_logger("worker")
 # Seconds that running calls get when the process is stopped.

@@ -53,7 +53,7 @@ async def _images(session: Session) -> Iterable[str]:
     from flota.v1.local_pb2 import ListImagesRequest
 
     if not session.one_node:
-        from flota.cli.all_nodes import ask_all
+        from flota.cli.swarm.all_nodes import ask_all
         from flota.v1.disks_pb2 import NodeDiskRequest
 
         answers = await ask_all(session, lambda node_id: session.disks.ListImages(NodeDiskRequest(node_id=node_id)))
@@ -63,7 +63,7 @@ async def _images(session: Session) -> Iterable[str]:
 
 
 async def _volumes(session: Session) -> Iterable[str]:
-    from flota.cli.volumes import of_all_nodes
+    from flota.cli.volumes.actions import of_all_nodes
 
     return [one.volume.name for one in await of_all_nodes(session)]
 

@@ -3,7 +3,7 @@
 import gc
 import os
 
-from flota.cli.variables import COMPLETE_VARIABLE
+from flota.cli.arguments.variables import COMPLETE_VARIABLE
 
 
 def main() -> int:

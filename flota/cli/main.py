@@ -12,10 +12,10 @@ from typing import NamedTuple
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.variables import COMPLETE_VARIABLE
 from flota.cli.failures import report
 from flota.cli.groups import Group, Lazy
-from flota.cli.screen import guarded
-from flota.cli.variables import COMPLETE_VARIABLE
+from flota.cli.output.screen import guarded
 from flota.client.addresses import DEFAULT_HOST
 
 

@@ -12,10 +12,10 @@ import sys
 import time
 from collections.abc import Sequence
 
-from flota.cli.screen import order, shown
+from flota.cli.output.screen import order, shown
 from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
-from flota.specs.convergence import Progress, TaskLine
+from flota.specs.services.convergence import Progress, TaskLine
 from flota.v1.objects_pb2 import Service, Task
 
 _MAX_BARS = 20

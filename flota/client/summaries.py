@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from flota.specs.defaults import mode_of
 from flota.specs.docker_api.values import word
-from flota.specs.service_tasks import awaits_restart
+from flota.specs.services.service_tasks import awaits_restart
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import short_name, slot_name
 from flota.v1.tasks_pb2 import TaskStats

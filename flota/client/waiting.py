@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from flota.client.errors import NotConverged
 from flota.client.logs import last_lines
 from flota.client.reconnect import until_true
-from flota.specs.convergence import Convergence, Goal, Progress, update_mark
-from flota.specs.stability import Stability, Stuck
+from flota.specs.services.convergence import Convergence, Goal, Progress, update_mark
+from flota.specs.services.stability import Stability, Stuck
 from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import StoreAction

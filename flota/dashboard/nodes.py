@@ -14,8 +14,8 @@ from flota.client.nodes import change
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.charts import charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
-from flota.dashboard.pictures import NodePicture
 from flota.dashboard.services import silent_waits
+from flota.dashboard.view_models import NodePicture
 from flota.specs.errors import BadValue
 from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest, RemoveNodeRequest

@@ -15,10 +15,10 @@ from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, segment, show, visitor_of
-from flota.dashboard.pictures import NodePicture, ServicePicture, summarize
 from flota.dashboard.storage import Storage, following
-from flota.specs.backup_status import state as backup_state
-from flota.specs.backup_status import trouble
+from flota.dashboard.view_models import NodePicture, ServicePicture, summarize
+from flota.specs.volumes.backup_status import state as backup_state
+from flota.specs.volumes.backup_status import trouble
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.task_states import is_wanted

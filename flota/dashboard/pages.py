@@ -33,7 +33,7 @@ from flota.dashboard.access import Visitor
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.figures import Figures
-from flota.dashboard.pictures import Pictures
+from flota.dashboard.view_models import Pictures
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

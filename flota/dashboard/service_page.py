@@ -12,17 +12,17 @@ from aiohttp import web
 
 from flota.client.human import seconds_of
 from flota.client.logs import last_lines
-from flota.client.releases import release_facts
+from flota.client.rollout import release_facts
 from flota.dashboard import details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
-from flota.dashboard.pictures import FRESH_SECONDS
 from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, silent_waits
 from flota.dashboard.storage import following
+from flota.dashboard.view_models import FRESH_SECONDS
 from flota.dashboard.volumes import volume_rows
 from flota.specs.schedules import schedule_facts
-from flota.specs.service_tasks import may_end
+from flota.specs.services.service_tasks import may_end
 
 routes = web.RouteTableDef()
 

@@ -18,7 +18,7 @@ from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show, visitor_of
-from flota.dashboard.pictures import Cell, ServicePicture
+from flota.dashboard.view_models import Cell, ServicePicture
 from flota.specs.ownership import HOOK, HOOK_SERVICE
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.stacks.plan import differences

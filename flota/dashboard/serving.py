@@ -56,8 +56,8 @@ from flota.dashboard.pages import (
     read_assets,
 )
 from flota.dashboard.people import PEOPLE, SESSION_COOKIE, People
-from flota.dashboard.pictures import Pictures
 from flota.dashboard.rights import Rights
+from flota.dashboard.view_models import Pictures
 from flota.specs.dashboard import host_of
 from flota.v1.enums import settle_enums
 from flota.v1.users_pb2 import GetCallerRequest

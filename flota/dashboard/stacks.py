@@ -17,13 +17,13 @@ from aiohttp import web
 from flota.client.errors import ClientError
 from flota.client.human import capital, natural, seconds_of
 from flota.client.stacks import actions
-from flota.client.stacks.followed import followed
+from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of, reason_of
 from flota.dashboard.pages import CLUSTER, PICTURES, require, segment, session_of, show, visitor_of
-from flota.dashboard.pictures import ServicePicture
 from flota.dashboard.storage import following
+from flota.dashboard.view_models import ServicePicture
 from flota.specs.dashboard import host_of
 from flota.specs.errors import BadValue
 from flota.stacks.compose.files import without_files

@@ -10,8 +10,8 @@ import grpc
 from google.protobuf.empty_pb2 import Empty
 
 from flota.client.human import seconds_of
-from flota.client.stacks.followed import followed
-from flota.specs.following import short, state_of
+from flota.client.stacks.git_sync import followed
+from flota.specs.git_sync import short, state_of
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.objects_pb2 import VolumeHome

@@ -1,8 +1,8 @@
 """A machine that was booted from a copy of another node's disk: how the daemon notices it, and what it says.
 
-The leader notices a second worker (manager/dispatcher/clones.py). The clone of an only manager would be its own leader,
-so a manager that is not at its stored address asks who answers there before it starts, and for some minutes after.
-A clone takes no part until it leaves, or `swarm join` says that it is the node after all: it would get the node
+The leader notices a second worker (manager/dispatcher/identity/clones.py). The clone of an only manager would be its
+own leader, so a manager that is not at its stored address asks who answers there before it starts, and for some minutes
+after. A clone takes no part until it leaves, or `swarm join` says that it is the node after all: it would get the node
 whenever the original restarts.
 """
 

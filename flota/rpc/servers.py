@@ -20,8 +20,8 @@ from flota.rpc.answering import LARGEST_TAKEN, Audit
 from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES
-from flota.rpc.gate import Gate, Router
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
+from flota.rpc.interceptor import Gate, Router
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),

@@ -12,10 +12,10 @@ from functools import partial
 from random import Random
 
 from flota.manager.clock import timestamp
-from flota.manager.dispatcher.presence import GRACE, SPACING
-from flota.manager.dispatcher.suspicion import Suspicion, is_most
-from flota.manager.orchestrator.leader import leader_loops
-from flota.manager.orchestrator.lost_nodes import is_away, lost_at
+from flota.manager.dispatcher.liveness.presence import GRACE, SPACING
+from flota.manager.dispatcher.liveness.suspicion import Suspicion, is_most
+from flota.manager.leader_loops import leader_loops
+from flota.manager.orchestrator.lost_nodes.replacing import is_away, lost_at
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.simulation.fleet import Fleet, Pace
 from flota.simulation.virtual_time import VirtualClock

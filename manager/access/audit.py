@@ -1,9 +1,9 @@
 """The audit log: which user changed what, from where, and the result. Written by the leader, kept by all managers.
 
 A change made by `operations/` carries its record in its own transaction, as a small page of its own, so that concurrent
-changes do not conflict. The gate (rpc/gate.py) reports all other calls, and refusals: a loop writes those in batches a
-moment later, and merges the small pages. A leader that loses power loses the batch it had not written; one that only
-loses leadership writes it when it leads again.
+changes do not conflict. The gate (rpc/interceptor.py) reports all other calls, and refusals: a loop writes those in
+batches a moment later, and merges the small pages. A leader that loses power loses the batch it had not written; one
+that only loses leadership writes it when it leads again.
 """
 
 import asyncio

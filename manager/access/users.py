@@ -8,12 +8,12 @@ from typing import Any
 
 from flota.manager.access import invitations, user_certificates
 from flota.manager.access.owners import current_rights
+from flota.manager.access.redaction import hide_invitation
 from flota.manager.access.sessions import end_sessions
 from flota.manager.access.webhooks import remove_webhooks
 from flota.manager.ca.certificates import MINIMUM_NODE_LIFE
 from flota.manager.ca.service import roots_of
 from flota.manager.clock import Clock, SystemClock, timestamp
-from flota.manager.control.redaction import hide_invitation
 from flota.manager.store import Store, Transaction
 from flota.rpc.answering import Audit
 from flota.rpc.auth.callers import Caller, current_caller

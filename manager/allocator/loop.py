@@ -13,8 +13,8 @@ import structlog
 from flota.manager.allocator.addresses import Exhausted, Taken
 from flota.manager.allocator.networks import Full
 from flota.manager.allocator.state import Allocation, NotThere, NotYet
+from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
-from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.steps import do_at_once
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop

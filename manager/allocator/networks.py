@@ -14,7 +14,7 @@ import ipaddress
 from collections.abc import Iterable
 
 from flota.manager.allocator.addresses import Exhausted, Numbers, Subnet, Taken
-from flota.specs.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools, is_chosen
+from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools, is_chosen
 from flota.v1.address_ranges import first_free, parsed
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network

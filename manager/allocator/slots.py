@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from flota.manager.allocator.networks import Networks
 from flota.manager.store import ReadTables
-from flota.specs.replicas import replicas_of
+from flota.specs.services.replicas import replicas_of
 from flota.v1.network_options import keeps_address
 from flota.v1.objects_pb2 import Service, SlotAddresses, Task
 from flota.v1.task_states import is_replica, is_terminal

@@ -14,7 +14,7 @@ from flota.manager.allocator.slots import KeptAddresses
 from flota.manager.clock import timestamp
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import ReadTables
-from flota.specs.subnets import Pools, awaits_renumbering, bridges_of
+from flota.specs.networks.subnets import Pools, awaits_renumbering, bridges_of
 from flota.v1.address_ranges import ranges_of
 from flota.v1.network_options import PREDEFINED, is_in_lan
 from flota.v1.objects_pb2 import Network, Service, Task

@@ -10,7 +10,7 @@ from flota.manager.clock import Clock, SystemClock, seconds, timestamp
 from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
-from flota.specs.subnets import warnings_for_node
+from flota.specs.networks.subnets import warnings_for_node
 from flota.v1 import ca_pb2_grpc
 from flota.v1.address_ranges import MOST_RANGES, parsed
 from flota.v1.auth_pb2 import Caller as Kind

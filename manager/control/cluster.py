@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from ipaddress import ip_interface
 from typing import Any
 
+from flota.manager.access.redaction import shown_cluster
 from flota.manager.bootstrap import default_spec
 from flota.manager.ca import rotation
 from flota.manager.control.base import ControlBase
-from flota.manager.control.redaction import shown_cluster
 from flota.manager.controllers.addresses.grants import fits
 from flota.manager.operations.dashboard import admit_dashboard
 from flota.manager.operations.operation import check_version

@@ -9,12 +9,12 @@ tasks stand for the events of containers, which Docker tells only of one's own m
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from flota.manager.control import volume_events
 from flota.manager.store import Event, Store
 from flota.manager.store.schema import BackupObject, StackObject, StoreObject
-from flota.specs.following import state_of
-from flota.specs.replicas import replicas_of
+from flota.manager.volumes import events
+from flota.specs.git_sync import state_of
 from flota.specs.schedules import run_name, state_word
+from flota.specs.services.replicas import replicas_of
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -79,8 +79,8 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
             # The service's own event says it.
             return None
         case VolumeHome() as home:
-            moved = volume_events.of_move(home, old, lambda id: _hostname(id, store))
-            action, attributes = moved or volume_events.of_copies(home, old)
+            moved = events.of_move(home, old, lambda id: _hostname(id, store))
+            action, attributes = moved or events.of_copies(home, old)
         case Stack() | StoredRevision() | StackRun() | StackBatch() | BackupTarget():
             return None
         case BackupStatus() as status:

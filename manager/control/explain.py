@@ -4,17 +4,17 @@ from collections.abc import Iterable
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
+from flota.manager.access.redaction import shown_service
 from flota.manager.clock import timestamp
 from flota.manager.control.base import ControlBase
-from flota.manager.control.redaction import shown_service
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.lookup import find
-from flota.manager.orchestrator.rebalance import Move, plan
+from flota.manager.orchestrator.rebalance.plan import Move, plan
 from flota.manager.orchestrator.tasks import new_task
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
+from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.manager.scheduler.node_snapshot import Picture, picture_of
-from flota.manager.scheduler.unsteady import avoided_by, avoiding
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from flota.manager.control.address_capacity import use_of
 from flota.manager.control.base import ControlBase, spec_of
+from flota.manager.operations.address_capacity import use_of
 from flota.manager.operations.lookup import find, matching
 from flota.manager.operations.networks import create_network, remove_network
 from flota.v1.control_pb2 import (

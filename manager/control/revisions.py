@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from flota.manager.access.redaction import shown_history
 from flota.manager.control.base import ControlBase
-from flota.manager.control.redaction import shown_history
 from flota.manager.operations.lookup import find
 from flota.manager.operations.revisions import append
 from flota.v1.control_pb2 import GetServiceHistoryRequest, GetServiceHistoryResponse

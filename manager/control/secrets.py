@@ -2,8 +2,8 @@
 
 from typing import Any, TypeVar
 
+from flota.manager.access.redaction import shown_secret
 from flota.manager.control.base import ControlBase, spec_of
-from flota.manager.control.redaction import shown_secret
 from flota.manager.controllers.stacks import history
 from flota.manager.operations.files import CONFIG, SECRET, Kind, create_file, relabel_file, remove_file
 from flota.manager.operations.lookup import find, matching

@@ -3,21 +3,21 @@
 import asyncio
 from typing import Any
 
-from flota.manager.control.address_capacity import too_small
+from flota.manager.access.redaction import shown_service
 from flota.manager.control.base import ControlBase, spec_of
-from flota.manager.control.redaction import shown_service
-from flota.manager.control.statuses import status_of
 from flota.manager.operations import Operation, runs, services
+from flota.manager.operations.address_capacity import too_small
 from flota.manager.operations.lookup import find, matching
 from flota.manager.operations.revisions import rollback_warnings
 from flota.manager.operations.routes import resolution_warnings, route_warnings
+from flota.manager.operations.statuses import status_of
 from flota.manager.scheduler.demand import BINPACK, fills_nodes
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.constraints import node_fits
-from flota.specs.replicas import replicas_of, scale_refusal
 from flota.specs.rules.task import OVER_NODES, unknown_keys
 from flota.specs.schedules import schedule_warnings
+from flota.specs.services.replicas import replicas_of, scale_refusal
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     CreateServiceResponse,

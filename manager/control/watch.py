@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
+from flota.manager.access.redaction import shown
 from flota.manager.control.base import ControlBase
-from flota.manager.control.redaction import shown
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.manager.store.schema import KINDS, StoreObject, wrap
 from flota.rpc.errors import FlotaError, InvalidArgument, ResourceExhausted, Unavailable

@@ -11,12 +11,12 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
 from flota.manager.clock import seconds
-from flota.manager.orchestrator import update_status
 from flota.manager.orchestrator.restart import ended_by_itself
 from flota.manager.orchestrator.started import ran_since
 from flota.manager.orchestrator.tasks import has_no_room, serves
-from flota.specs.replicas import cpu_base, replicas_of, within_bounds
-from flota.specs.service_tasks import is_asleep
+from flota.manager.orchestrator.update import update_status
+from flota.specs.services.replicas import cpu_base, replicas_of, within_bounds
+from flota.specs.services.service_tasks import is_asleep
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import UpdateStatus

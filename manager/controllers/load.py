@@ -11,16 +11,16 @@ from typing import Any
 
 import structlog
 
+from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.clock import Clock
 from flota.manager.controllers import autoscaling
-from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
 from flota.manager.operations.load import add_requests, set_scale
 from flota.manager.store import Event, Store, StoreError
 from flota.manager.watch_loop import WatchLoop
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs import canaries
-from flota.specs.replicas import replicas_of
+from flota.specs.rollout import canaries
+from flota.specs.services.replicas import replicas_of
 from flota.v1.load_pb2 import ReportLoadRequest, ReportLoadResponse
 from flota.v1.load_pb2_grpc import LoadServicer
 from flota.v1.objects_pb2 import Node, Service

@@ -1,4 +1,4 @@
-"""Has nodes fetch the images of updates, and stores their answers; orchestrator/prefetch.py says which nodes.
+"""Has nodes fetch the images of updates, and stores their answers; orchestrator/update/prefetch.py says which nodes.
 
 A new leader asks again whoever has not answered in the store: a node that has the images by then answers at once.
 """
@@ -9,17 +9,17 @@ from contextlib import suppress
 from functools import partial
 
 from flota.base.background import cancel
+from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
 from flota.manager.nodecalls import NodeCalls
-from flota.manager.orchestrator import prefetch
-from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.manager.orchestrator.tasks import is_heard
-from flota.manager.orchestrator.update_status import is_under_way
+from flota.manager.orchestrator.update import prefetch
+from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
-from flota.specs.task_images import images_of
+from flota.specs.services.task_images import images_of
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 from flota.v1.objects_pb2 import Service, Task
 

@@ -15,7 +15,7 @@ from flota.manager.operations.sleep import put_to_sleep, wake
 from flota.manager.store import Event, ReadTables, Store, StoreError
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError, Unavailable
-from flota.specs.service_tasks import is_idle
+from flota.specs.services.service_tasks import is_idle
 from flota.v1.dispatcher_pb2 import ReportRequestsRequest, ReportRequestsResponse
 from flota.v1.dispatcher_pb2_grpc import SleepingServicesServicer
 from flota.v1.front_door import report_interval

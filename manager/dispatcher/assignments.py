@@ -19,10 +19,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import Enum
 from typing import NamedTuple
 
-from flota.manager.dispatcher.front_doors import FrontDoors
-from flota.manager.dispatcher.front_doors import Key as Key
-from flota.manager.dispatcher.nodes_apart import NodesApart
-from flota.manager.dispatcher.peers import (
+from flota.manager.dispatcher.networks.front_doors import FrontDoors
+from flota.manager.dispatcher.networks.front_doors import Key as Key
+from flota.manager.dispatcher.networks.nodes_apart import NodesApart
+from flota.manager.dispatcher.networks.peers import (
     Endpoint,
     as_sent,
     endpoint_of,
@@ -33,10 +33,10 @@ from flota.manager.dispatcher.peers import (
     publishes,
     services_of,
 )
-from flota.manager.dispatcher.wan_nodes import WanNodes
+from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.store import Event, ReadTables
 from flota.specs.dashboard import as_service
-from flota.specs.required_tunnels import standing_of
+from flota.specs.networks.required_tunnels import standing_of
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task

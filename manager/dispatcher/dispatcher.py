@@ -7,13 +7,13 @@ from random import Random
 from typing import Any
 
 from flota.manager.clock import Clock
-from flota.manager.dispatcher.image_holders import IDS_SINCE, ImageHolders
-from flota.manager.dispatcher.needed_images import NeededImages
-from flota.manager.dispatcher.registry_auth import Helpers
+from flota.manager.dispatcher.images.holders import IDS_SINCE, ImageHolders
+from flota.manager.dispatcher.images.needed import NeededImages
+from flota.manager.dispatcher.images.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
 from flota.manager.dispatcher.term import Term
-from flota.manager.dispatcher.volume_users import services_naming, writers_of_copies
 from flota.manager.store import Store
+from flota.manager.volumes.users import services_naming, writers_of_copies
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
 from flota.v1 import dispatcher_pb2_grpc

@@ -16,9 +16,9 @@ import structlog
 from flota.manager.availability import is_lost_again
 from flota.manager.clock import Clock, timestamp
 from flota.manager.dispatcher import sanitizing
-from flota.manager.dispatcher.clones import note_machine
+from flota.manager.dispatcher.identity.clones import note_machine
+from flota.manager.dispatcher.liveness.presence import Loss
 from flota.manager.dispatcher.metrics import TRANSITIONS
-from flota.manager.dispatcher.presence import Loss
 from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Store, StoreError, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError

@@ -17,17 +17,17 @@ from flota.manager.availability import is_restarting
 from flota.manager.clock import Clock, seconds
 from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
-from flota.manager.dispatcher.clones import Clones, Machine
-from flota.manager.dispatcher.connection_draining import ConnectionDraining
-from flota.manager.dispatcher.image_holders import ImageHolders
-from flota.manager.dispatcher.image_rights import needed_by
-from flota.manager.dispatcher.local_subnets import OfferedSubnets
+from flota.manager.dispatcher.identity.clones import Clones, Machine
+from flota.manager.dispatcher.identity.namesakes import Namesakes, is_new
+from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.dispatcher.images.rights import needed_by
+from flota.manager.dispatcher.liveness.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
 from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
-from flota.manager.dispatcher.namesakes import Namesakes, is_new
+from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
+from flota.manager.dispatcher.networks.local_subnets import OfferedSubnets
 from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
 from flota.manager.dispatcher.outbox import Outbox, gap
-from flota.manager.dispatcher.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.status import StatusWriter, Update
@@ -35,7 +35,7 @@ from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
-from flota.specs.required_tunnels import cuts_at
+from flota.specs.networks.required_tunnels import cuts_at
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
 from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImages

@@ -8,8 +8,8 @@ import asyncio
 
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
-from flota.manager.control.statuses import status_of
 from flota.manager.metrics.schedules import ScheduleMetrics
+from flota.manager.operations.statuses import status_of
 from flota.manager.store import Store
 from flota.manager.store.schema import StoreObject
 from flota.specs.defaults import mode_of

@@ -10,6 +10,5 @@ from flota.manager.nodecalls.checks import NetworkCheckCalls
 from flota.manager.nodecalls.disks import DiskCalls
 from flota.manager.nodecalls.tasks import TaskCalls
 from flota.manager.nodecalls.upgrades import UpgradeCalls
-from flota.manager.nodecalls.volumes import VolumeCalls
 
-__all__ = ["DiskCalls", "NetworkCheckCalls", "NodeCalls", "TaskCalls", "UpgradeCalls", "VolumeCalls"]
+__all__ = ["DiskCalls", "NetworkCheckCalls", "NodeCalls", "TaskCalls", "UpgradeCalls"]

@@ -21,8 +21,8 @@ from flota.manager.nodecalls.trials import (
 from flota.manager.store import Store
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, NotFound, Unsupported
-from flota.specs.required_tunnels import cuts_at
-from flota.specs.subnets import collisions
+from flota.specs.networks.required_tunnels import cuts_at
+from flota.specs.networks.subnets import collisions
 from flota.v1 import checks_pb2_grpc
 from flota.v1.address_ranges import MOST_RANGES, parsed, ranges_of
 from flota.v1.checks_pb2 import (

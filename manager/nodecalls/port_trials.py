@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from flota.manager.dispatcher.peers import is_ready
+from flota.manager.dispatcher.networks.peers import is_ready
 from flota.manager.nodecalls.trials import holds_trials, is_open
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits

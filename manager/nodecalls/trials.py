@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
 
 from flota.manager.allocator.networks import FIRST_VNI
-from flota.manager.dispatcher.peers import endpoint_of, is_ready, node_peer
-from flota.manager.dispatcher.wan_nodes import vtep_of
+from flota.manager.dispatcher.networks.peers import endpoint_of, is_ready, node_peer
+from flota.manager.dispatcher.networks.wan_nodes import vtep_of
 from flota.manager.store import ReadTables
-from flota.specs.required_tunnels import are_apart
+from flota.specs.networks.required_tunnels import are_apart
 from flota.v1.checks_pb2 import CheckedPath, CheckedTrial, HeldTrial, HoldTrialRequest
 from flota.v1.network_options import ENCRYPTED_OPTION
 from flota.v1.node_reach import data_path_of, is_hidden, is_inside

@@ -10,7 +10,7 @@ from flota.manager.store import ReadTables, Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from flota.specs.errors import SpecError, did_you_mean
 from flota.specs.ownership import BACKUP_SECRET
-from flota.specs.rules.backups import check_plan
+from flota.specs.volumes.backup_rules import check_plan
 from flota.v1.backups_pb2 import BackupRepository, BackupTarget
 from flota.v1.objects_pb2 import Secret
 from flota.v1.specs_pb2 import ServiceSpec

@@ -4,12 +4,12 @@ import copy
 
 from flota.manager.clock import timestamp
 from flota.manager.orchestrator.decision_log import note
-from flota.manager.orchestrator.gate_status import is_closed, is_new_version
+from flota.manager.orchestrator.rollout.gate_status import is_closed, is_new_version
 from flota.manager.store import Transaction
-from flota.specs import canaries
 from flota.specs.errors import SpecError
-from flota.specs.replicas import replicas_of
+from flota.specs.rollout import canaries
 from flota.specs.rules.service import check_service
+from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
 

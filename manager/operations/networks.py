@@ -21,7 +21,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.specs.dashboard import host_of
-from flota.specs.subnets import subnets_of
+from flota.specs.networks.subnets import subnets_of
 from flota.v1.network_options import DEFAULT_NETWORK, PARENT_OPTION, apply_default, is_in_lan
 from flota.v1.objects_pb2 import Network
 from flota.v1.specs_pb2 import NetworkSpec

@@ -5,8 +5,8 @@ from functools import wraps
 from typing import ParamSpec
 
 from flota.rpc.errors import InvalidArgument, Unsupported
-from flota.specs import subnets
 from flota.specs.errors import NotSupported, SpecError
+from flota.specs.networks import subnets
 from flota.specs.rules import cluster, container, files, images, names, network, service
 
 P = ParamSpec("P")

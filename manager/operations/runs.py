@@ -12,7 +12,7 @@ from flota.specs.defaults import mode_of
 from flota.specs.errors import BadValue, SpecError
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.schedules import ENABLE, asks_for_runs, is_enabled_by_labels, run_name, schedule_of
-from flota.specs.service_tasks import is_scheduled
+from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 from flota.v1.specs_pb2 import ServiceSpec

@@ -26,14 +26,15 @@ from flota.manager.operations.routes import check_routes_free
 from flota.manager.operations.rules import check_service
 from flota.manager.operations.signatures import check_signed
 from flota.manager.operations.volumes import check_volume_options
-from flota.manager.orchestrator import gate_status, update_status
+from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Unsupported
-from flota.specs.canaries import comparison
 from flota.specs.defaults import mode_of, with_defaults
 from flota.specs.ownership import HOOK_SERVICE
+from flota.specs.rollout.canaries import comparison
 from flota.specs.rules.routes import route_key
-from flota.specs.service_tasks import is_job, is_outdated, is_scheduled
+from flota.specs.services.service_tasks import is_job, is_outdated, is_scheduled
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 
 from flota.manager.clock import timestamp
 from flota.manager.store import Transaction
-from flota.specs.service_tasks import is_idle
+from flota.specs.services.service_tasks import is_idle
 from flota.v1.objects_pb2 import Service
 from flota.v1.task_states import RELEASE_SLOT, is_terminal
 from flota.v1.types_pb2 import UpdateStatus

@@ -6,11 +6,11 @@ Only the allocator chooses subnets (allocator/networks.py); what it could not do
 from collections.abc import Sequence
 from ipaddress import IPv4Network, ip_interface, ip_network
 
-from flota.manager.control.address_capacity import capacity, use_of
+from flota.manager.operations.address_capacity import capacity, use_of
 from flota.manager.operations.rules import check_pools
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
-from flota.specs.subnets import (
+from flota.specs.networks.subnets import (
     Pools,
     awaits_renumbering,
     in_use,

@@ -3,7 +3,7 @@
 from flota.manager.store import Transaction
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.rules.mounts import fault_of_options
-from flota.specs.task_templates import expand
+from flota.specs.services.task_templates import expand
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, Volume

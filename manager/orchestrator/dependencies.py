@@ -9,8 +9,8 @@ alone whatever becomes of what it depends on: restarts and more replicas do not 
 from flota.manager.orchestrator.tasks import is_gone, must_leave
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
-from flota.specs.replicas import replicas_of
-from flota.specs.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import has_done_its_work, is_asleep, is_job, is_outdated, is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_replica, is_terminal
 from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus

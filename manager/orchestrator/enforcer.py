@@ -11,15 +11,15 @@ manager/orchestrator/constraintenforcer, which stops all at once and judges by t
 from collections.abc import Iterable, Iterator
 
 from flota.manager.availability import availability
+from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
-from flota.manager.orchestrator.changes import Group, commit
 from flota.manager.orchestrator.decision_log import ENFORCER
 from flota.manager.orchestrator.leaving import has_limit_per_node
 from flota.manager.orchestrator.own_spec import fits_its_node
 from flota.manager.orchestrator.tasks import is_news_for_tasks, serves, wanted
 from flota.manager.scheduler.demand import GenericPool
-from flota.manager.scheduler.homes import read_elsewhere
 from flota.manager.store import Event, ReadTables, Store
+from flota.manager.volumes.homes import read_elsewhere
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome

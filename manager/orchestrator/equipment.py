@@ -7,7 +7,7 @@ through the loops of allocator and scheduler, which also tell people what it wai
 from collections.abc import Sequence
 
 from flota.manager.allocator.loop import Allocator
-from flota.manager.orchestrator.changes import Group
+from flota.manager.changes import Group
 from flota.manager.scheduler.loop import Scheduler
 from flota.v1.objects_pb2 import Service, Task
 

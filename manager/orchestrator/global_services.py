@@ -5,10 +5,10 @@ scheduler only checks that it fits. Semantics: SwarmKit's manager/orchestrator/g
 """
 
 from flota.manager.availability import availability
-from flota.manager.orchestrator import update
 from flota.manager.orchestrator.own_spec import awaits_update, version_for_new_slots
 from flota.manager.orchestrator.slots import Decision, World, by_slot, drop, end_trials, fill, give_up, reconcile
 from flota.manager.orchestrator.tasks import must_leave
+from flota.manager.orchestrator.update import updater
 from flota.specs.constraints import node_fits
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import NodeAvailability, TaskState
@@ -48,5 +48,5 @@ def decide(service: Service, world: World) -> Decision:
     for slot in slots.values():
         # The node is gone, and with it the worker that could report these tasks stopped.
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
-    update.decide(service, live, at_rest, world, decision)
+    updater.decide(service, live, at_rest, world, decision)
     return decision

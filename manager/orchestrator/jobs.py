@@ -21,7 +21,7 @@ from flota.manager.orchestrator.slots import (
 )
 from flota.manager.orchestrator.tasks import must_leave
 from flota.specs.constraints import node_fits
-from flota.specs.service_tasks import is_scheduled
+from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeAvailability, TaskState

@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 
 from flota.manager.availability import availability
-from flota.manager.orchestrator.lost_nodes import is_away
+from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.scheduler.demand import followed_volumes, host_ports
-from flota.manager.scheduler.homes import binding_homes, bindings
 from flota.manager.store import ReadTables
-from flota.specs import volume_writers
+from flota.manager.volumes.homes import binding_homes, bindings
 from flota.specs.constraints import affinities_of, node_fits
 from flota.specs.defaults import mode_of
+from flota.specs.volumes import writers
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.platforms import platform_fits
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RestartPolicy
@@ -28,7 +28,7 @@ def is_draining(node: Node | None) -> bool:
 
 def starts_first(service: Service) -> bool:
     """Whether a move of one of the service's tasks starts the new task before the old one stops."""
-    return volume_writers.starts_first(service.spec, service.spec.update)
+    return writers.starts_first(service.spec, service.spec.update)
 
 
 def is_moved(service: Service, task: Task, tables: ReadTables) -> bool:

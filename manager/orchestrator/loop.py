@@ -9,27 +9,21 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
 
+from flota.manager.availability import LEADER_FOUND_WITHIN
+from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
-from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
-from flota.manager.orchestrator import (
-    dependencies,
-    gate,
-    global_services,
-    jobs,
-    replicated,
-    returned,
-    runs,
-    update_status,
-)
-from flota.manager.orchestrator.changes import Group, commit
+from flota.manager.orchestrator import dependencies, global_services, jobs, replicated, runs
 from flota.manager.orchestrator.equipment import Equipment
+from flota.manager.orchestrator.lost_nodes import returned
 from flota.manager.orchestrator.own_spec import updated_in_place
+from flota.manager.orchestrator.rollout import gate
 from flota.manager.orchestrator.slots import Decision, World, drop
 from flota.manager.orchestrator.tasks import is_gone, is_news_for_tasks
+from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
-from flota.specs.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
+from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_replica, is_set_aside, is_terminal

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from flota.manager.orchestrator.tasks import serves
 from flota.manager.store import ReadTables
 from flota.specs.constraints import node_fits
-from flota.specs.service_tasks import is_job, is_outdated, takes_configs
+from flota.specs.services.service_tasks import is_job, is_outdated, takes_configs
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import EndpointSpec, PortConfig, TaskState, UpdateStatus

@@ -8,15 +8,15 @@ on (`_still_needed`): the limit never decides what runs. Semantics: SwarmKit's m
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
+from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, seconds
-from flota.manager.orchestrator.changes import Group, commit
-from flota.manager.orchestrator.migration import failed_to_move
-from flota.manager.orchestrator.verdicts import witness
+from flota.manager.orchestrator.relocation import failed_to_move
+from flota.manager.orchestrator.update.verdicts import witness
 from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR
 from flota.manager.steps import do_at_once
 from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.specs.service_tasks import is_job, is_scheduled
+from flota.specs.services.service_tasks import is_job, is_scheduled
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal

@@ -4,11 +4,12 @@ Pure: given a service, its tasks and its nodes, what is to be written. Semantics
 manager/orchestrator/replicated.
 """
 
-from flota.manager.orchestrator import migration, update
+from flota.manager.orchestrator import relocation
 from flota.manager.orchestrator.own_spec import version_for_new_slots
 from flota.manager.orchestrator.scale_down import keep_order
 from flota.manager.orchestrator.slots import Decision, Key, World, by_slot, drop, fill, reconcile
-from flota.specs.replicas import replicas_of
+from flota.manager.orchestrator.update import updater
+from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import TaskState
 
@@ -39,9 +40,9 @@ def decide(service: Service, world: World) -> Decision:
             decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world, why)
     for slot in dead.values():
         decision.groups += drop(service, slot.tasks, TaskState.TASK_STATE_REMOVE, world)
-    unmoved = migration.advance(service, live, world, decision)
+    unmoved = relocation.advance(service, live, world, decision)
     at_rest = [slot for slot in unmoved if not reconcile(service, slot, world, decision)]
-    update.decide(service, live, at_rest, world, decision)
+    updater.decide(service, live, at_rest, world, decision)
     return decision
 
 

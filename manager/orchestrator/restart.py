@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Sequence
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.tasks import is_gone
 from flota.specs.defaults import STOP_GRACE_SECONDS
-from flota.specs.restart_policy import delay_after, delay_of, short_runs_after
-from flota.specs.service_tasks import has_done_its_work, is_job
+from flota.specs.services.restart_policy import delay_after, delay_of, short_runs_after
+from flota.specs.services.service_tasks import has_done_its_work, is_job
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, RestartPolicy, TaskState
 

@@ -3,8 +3,8 @@
 Pure. controllers/schedules/ starts and ends runs; within a run the rules of jobs.py hold.
 """
 
+from flota.manager.changes import Group
 from flota.manager.orchestrator import jobs
-from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.reaper import limit_for
 from flota.manager.orchestrator.restart import may_start_at
 from flota.manager.orchestrator.slots import Decision, World, drop

@@ -5,9 +5,9 @@ from collections import Counter
 from flota.manager.orchestrator.slots import Slot, World, has_ended
 from flota.manager.orchestrator.started import ran_since
 from flota.manager.orchestrator.tasks import has_no_room, is_heard, serves
-from flota.manager.scheduler.homes import local_volumes, own_home
-from flota.specs.restart_policy import STABLE_AFTER
-from flota.specs.service_tasks import is_outdated
+from flota.manager.volumes.homes import local_volumes, own_home
+from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 
 # How much a task serves, most first.

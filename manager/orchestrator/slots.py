@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
 
+from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
-from flota.manager.orchestrator import lost_nodes
-from flota.manager.orchestrator.changes import Group
 from flota.manager.orchestrator.decision_log import ORCHESTRATOR, RESTART, short
 from flota.manager.orchestrator.leaving import is_moved, leaves_with_its_volume
+from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.own_spec import awaits_gate, version_for
 from flota.manager.orchestrator.restart import (
     may_start_at,
@@ -39,11 +39,11 @@ from flota.manager.orchestrator.tasks import (
     trusted,
     wanted,
 )
-from flota.manager.orchestrator.update_status import has_failed
+from flota.manager.orchestrator.update.update_status import has_failed
 from flota.manager.store import ReadTables
-from flota.specs.restart_policy import STABLE_AFTER
-from flota.specs.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
-from flota.specs.volume_writers import awaited_volume
+from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
+from flota.specs.volumes.writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.task_states import is_replica, is_set_aside, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
@@ -186,9 +186,9 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     node = world.node(task.node_id) if task.node_id else None
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return 0.0
-    if not lost_nodes.is_away(node) or not lost_nodes.may_run(task) or is_set_aside(task):
+    if not replacing.is_away(node) or not replacing.may_run(task) or is_set_aside(task):
         return 0.0
-    at = lost_nodes.lost_at(service, node, world.cluster)
+    at = replacing.lost_at(service, node, world.cluster)
     # A node that was DOWN under an earlier leader may have come back while there was none.
     is_open = task.desired_state <= TaskState.TASK_STATE_COMPLETE or at > world.leads_since
     return max(at, world.found_by) if is_open and seconds(node.status.since) < world.leads_since else at
@@ -204,7 +204,7 @@ def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Dec
             continue
         stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, "its node is silent" if at else why)
         if at:
-            lost_nodes.set_aside(stopped, task)
+            replacing.set_aside(stopped, task)
         decision.groups.append(Group(service.id, update=[stopped]))
 
 
@@ -282,8 +282,8 @@ def _succeed(service: Service, slot: Slot, task: Task, world: World) -> Group:
     if not replaced_already and not restarts:
         told = f"{why}; {no_restart_in_words(service, task)}"
     stopped = wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, told, RESTART)
-    if lost_nodes.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
-        lost_nodes.set_aside(stopped, task)
+    if replacing.is_away(world.node(task.node_id)) and not _serves_beside(slot, task, world):
+        replacing.set_aside(stopped, task)
     if not replaced_already and not restarts and task is not slot.newest:
         # An update or a move gave up a newer task beside it. This one says whether the slot stays empty.
         stopped.resumed_at.CopyFrom(timestamp(world.now))

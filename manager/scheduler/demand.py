@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.rules.mounts import TEMPLATE
-from flota.specs.volume_copies import is_copied, is_leased
+from flota.specs.volumes.copies import is_copied, is_leased
 from flota.v1.network_options import PARENT_OPTION, is_encrypted, is_in_lan
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.specs_pb2 import TaskSpec

@@ -18,16 +18,16 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.base.background import TaskGroup
 from flota.manager.clock import Clock, seconds, timestamp
-from flota.manager.scheduler import homes
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, bound_volumes
+from flota.manager.scheduler.flapping import avoided_by, avoiding, has_time
 from flota.manager.scheduler.metrics import DECISIONS, LATENCY, PASS
 from flota.manager.scheduler.nodes import NodeInfo, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placed, Placement, Why
 from flota.manager.scheduler.successions import Successions, waits_for_addresses
-from flota.manager.scheduler.unsteady import avoided_by, avoiding, has_time
 from flota.manager.steps import sorted_in_steps
 from flota.manager.store import Event, Store, StoreError, Transaction
+from flota.manager.volumes import homes
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task

@@ -7,11 +7,11 @@ one moment, in slices, so that other work of the event loop goes on meanwhile.
 import asyncio
 from dataclasses import dataclass
 
-from flota.manager.scheduler import homes
 from flota.manager.scheduler.affinity import Affinities
 from flota.manager.scheduler.demand import SPREAD, Demand, FindNetwork
 from flota.manager.scheduler.nodes import NodeSet
 from flota.manager.store import ReadTables
+from flota.manager.volumes import homes
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 

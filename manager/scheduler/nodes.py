@@ -15,7 +15,7 @@ from flota.manager.clock import seconds
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
 from flota.manager.scheduler.sides import Sides
 from flota.specs.constraints import node_fits
-from flota.specs.required_tunnels import ALONE, standing_of
+from flota.specs.networks.required_tunnels import ALONE, standing_of
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task
 from flota.v1.platforms import platform_fits

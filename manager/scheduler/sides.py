@@ -7,7 +7,7 @@ may need a node there, for its volume or by a constraint.
 
 from collections.abc import Callable, Collection
 
-from flota.specs.required_tunnels import ALONE, Standing, standing_of
+from flota.specs.networks.required_tunnels import ALONE, Standing, standing_of
 from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 

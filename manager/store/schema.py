@@ -10,9 +10,9 @@ from typing import Any
 
 from flota.specs.ownership import STACK
 from flota.specs.schedules import is_swarm_cronjob
-from flota.specs.task_templates import expand
-from flota.specs.volume_copies import is_copied, is_leased
-from flota.specs.volume_writers import lasting_volumes
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.copies import is_copied, is_leased
+from flota.specs.volumes.writers import lasting_volumes
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
-from flota.specs import release_settings
 from flota.specs.errors import SpecError
+from flota.specs.rollout import settings as release_settings
 from flota.stacks.compose.tree import Items, Map, Spot, text_of
 from flota.stacks.errors import ComposeError
 from flota.stacks.fields import FIELDS

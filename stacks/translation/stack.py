@@ -11,7 +11,7 @@ from flota.specs.rules.service import check_service
 from flota.specs.schedules import asks_for_runs
 from flota.specs.syntax.routes import parse_place
 from flota.specs.syntax.traefik import left_to, routes_of_labels, traefik_labels, web_port
-from flota.specs.volume_writers import STOPS_FIRST, is_made_to_stop_first
+from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.compose.loading import Project, explained
 from flota.stacks.compose.notes import collecting
 from flota.stacks.compose.tree import Map, Spot

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
-from flota.specs.replicas import replicas_of
+from flota.specs.services.replicas import replicas_of
 from flota.v1.task_states import CANARY_SLOTS
 from flota.v1.types_pb2 import UpdateStatus
 

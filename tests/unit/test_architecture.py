@@ -31,6 +31,7 @@ MAY_IMPORT = {
     "flota.simulation": {"flota.manager", "flota.stacks", "flota.specs", "flota.v1"},
     "flota.gateway": {"flota.specs", "flota.rpc", "flota.v1"},
     "flota.client": {"flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
+    "flota.checkout": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.dashboard": {"flota.client", "flota.stacks", "flota.specs", "flota.rpc", "flota.v1"},
     "flota.cli": {"flota.client", "flota.stacks", "flota.templates", "flota.specs", "flota.rpc", "flota.v1"},
 }
@@ -44,6 +45,35 @@ MOVED = {"flota/node/lab/__init__.py", "proto/flota/v1/security_options.py", "pr
 # Commands that run another front end.
 ALSO = {"flota/cli/commands/migrate.py": {"flota.gateway"}, "flota/cli/commands/dashboard.py": {"flota.dashboard"}}
 
+# The order inside a room, from the bottom. A module imports only from its own entry and earlier ones. An entry covers
+# everything below its name that has no entry of its own.
+LAYERS = {
+    "flota.manager": """
+        clock steps store raft routing autolock availability task_status watch_loop ca access bootstrap
+        scheduler.demand volumes.users volumes.external_volumes volumes.homes scheduler
+        orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
+        allocator.addresses allocator.networks
+        controllers.acme.dns_command controllers.acme.facts controllers.acme.settings
+        operations changes allocator orchestrator dispatcher nodecalls logbroker volumes controllers control metrics
+        leader_loops leadership process __main__
+    """.split(),  # noqa: SIM905
+    "flota.worker": """
+        chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages saved_networks
+        agent logs images.json_documents images.config
+        runtime.container runtime.mounts runtime.machine runtime.processes runtime.shares runtime.user_namespace
+        images volumes.users volumes.copy_up volumes.driver_mounts volumes.store volumes.leases
+        runtime disk_use volumes tasks building calls standalone
+        addresses autonomy container_metrics handover load enrolment process __main__
+    """.split(),  # noqa: SIM905
+}
+
+# Programs of other rooms that a room starts as child processes. An import check cannot see these dependencies.
+STARTS = {
+    "flota.cli": {"flota.lab", "flota.node", "flota.simulation"},
+    "flota.lab": {"flota.node"},
+    "flota.manager": {"flota.checkout"},
+}
+
 
 @functools.cache
 def imports_of(file: Path) -> set[str]:
@@ -56,6 +86,15 @@ def imports_of(file: Path) -> set[str]:
             assert node.level == 0, f"{file}: imports are absolute"
             found |= {f"{node.module}.{alias.name}" for alias in node.names}
     return {name for name in found if name.split(".")[0] == "flota"}
+
+
+@functools.cache
+def modules() -> dict[str, Path]:
+    return {
+        ".".join((room, *file.relative_to(folder).with_suffix("").parts)).removesuffix(".__init__"): file
+        for room, folder in FOLDERS.items()
+        for file in folder.rglob("*.py")
+    }
 
 
 def room_of(module: str) -> str:
@@ -92,13 +131,35 @@ def test_imports_point_down(room: str) -> None:
     assert wrong == []
 
 
+@pytest.mark.parametrize("room", sorted(LAYERS))
+def test_imports_inside_a_room_follow_the_order_of_its_folders(room: str) -> None:
+    def layer(module: str) -> int:
+        entries = [entry for entry in LAYERS[room] if f"{module}.".startswith(f"{room}.{entry}.")]
+        assert entries, f"{module} has no entry in LAYERS"
+        return LAYERS[room].index(max(entries, key=len))
+
+    wrong = [
+        f"{module} imports {imported}"
+        for module, file in modules().items()
+        if module.startswith(f"{room}.")
+        for imported in sorted(imports_of(file))
+        if room_of(imported) == room and layer(imported) > layer(module)
+    ]
+    assert wrong == []
+
+
+def test_rooms_start_only_the_listed_programs_of_other_rooms() -> None:
+    started: dict[str, set[str]] = {}
+    for module, file in modules().items():
+        for program in re.findall(r'"-m",\s+"(flota\.[\w.]+)"', file.read_text()):
+            if room_of(program) != room_of(module):
+                started.setdefault(room_of(module), set()).add(room_of(program))
+    assert started == STARTS
+
+
 def test_no_modules_import_each_other() -> None:
     """Imports within functions and under TYPE_CHECKING count too."""
-    files = {
-        ".".join((room, *file.relative_to(folder).with_suffix("").parts)).removesuffix(".__init__"): file
-        for room, folder in FOLDERS.items()
-        for file in folder.rglob("*.py")
-    }
+    files = modules()
     graph = {
         module: {name if name in files else name.rpartition(".")[0] for name in imports_of(file)} - {module}
         for module, file in files.items()

@@ -33,7 +33,7 @@ from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.monitor import Record
 from flota.worker.standalone.records import Records
 from flota.worker.tasks.journal import Journal
-from flota.worker.volumes import BrokenVolume, Volumes
+from flota.worker.volumes.store import BrokenVolume, Volumes
 
 NEWER = rf"written by flota 9\.9.* version 2 .* this is flota {release()}, which reads version 1"
 # A field that no message has.

@@ -63,7 +63,6 @@ from flota.worker.runtime.create import Maker, rotation_of
 from flota.worker.runtime.exec import CannotRun, Command
 from flota.worker.runtime.exec_spec import Execution, process_of
 from flota.worker.runtime.filters import Filters
-from flota.worker.runtime.keepers import Keepers
 from flota.worker.runtime.machine import RuntimeUnavailable
 from flota.worker.runtime.monitor import Monitored, Record
 from flota.worker.runtime.oci import Program
@@ -72,8 +71,9 @@ from flota.worker.runtime.processes import Completed
 from flota.worker.runtime.rootfs import ContainerPaths, container_paths
 from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.runtime.watchdogs import Keepers
 from flota.worker.runtime.workspace import Workspace
-from flota.worker.volumes import Volumes
+from flota.worker.volumes.store import Volumes
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

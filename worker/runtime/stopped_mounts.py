@@ -10,7 +10,7 @@ from pathlib import Path
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import mount_config, mounts, rootfs_paths, shares
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import Volumes
+from flota.worker.volumes.store import Volumes
 
 
 async def mount_all(

@@ -13,7 +13,7 @@ from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes import Volumes
+from flota.worker.volumes.store import Volumes
 
 
 async def make(volumes: Volumes, task: Task) -> None:

@@ -18,7 +18,7 @@ import structlog
 
 from flota.overlay import NotAttached, Sandbox
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from flota.specs.subnets import is_chosen
+from flota.specs.networks.subnets import is_chosen
 from flota.v1.dispatcher_pb2 import AssignmentChange, LocalSubnets, NetworkPeer
 from flota.v1.ids import container_id
 from flota.v1.network_options import BRIDGE, HOST, NONE, PREDEFINED, SHARED

@@ -33,8 +33,8 @@ from flota.worker.images.committing import CommitOptions
 from flota.worker.images.store import ImageStore
 from flota.worker.images.unpack import total_size
 from flota.worker.logs.changes import Changes
-from flota.worker.logs.following import follow
 from flota.worker.logs.merging import TaskLog
+from flota.worker.logs.streaming import follow
 from flota.worker.runtime.container import BadContainer, ContainerError, signal_number
 from flota.worker.runtime.runtime import Runtime
 from flota.worker.standalone import archives, diff

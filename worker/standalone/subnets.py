@@ -7,7 +7,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from flota.rpc.errors import InvalidArgument, ResourceExhausted
 from flota.specs.errors import SpecError
-from flota.specs.local_subnets import DOCKER, Source
+from flota.specs.networks.local_subnets import DOCKER, Source
 from flota.specs.rules.network import Subnet, check_network
 from flota.v1.address_ranges import parsed
 from flota.v1.network_options import is_in_lan

@@ -26,7 +26,7 @@ import structlog
 from flota.base.background import cancel
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
-from flota.specs.volume_copies import lease_of
+from flota.specs.volumes.copies import lease_of
 from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask

@@ -4,7 +4,7 @@ The task keeps its id and addresses, so other nodes find it again; it gets a new
 Attempts and short runs continue from those of the task's slot. Times are Unix seconds.
 """
 
-from flota.specs.restart_policy import delay_after, short_runs_after
+from flota.specs.services.restart_policy import delay_after, short_runs_after
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import RestartPolicy, TaskStatus
 from flota.worker.tasks.state_machine import COMPLETE, ENDINGS, Outcome

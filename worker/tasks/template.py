@@ -6,8 +6,8 @@ golang, where `env`, `secret` and `config` also work. The available fields are t
 
 from collections.abc import Mapping
 
-from flota.specs.task_templates import NodeFacts as NodeFacts
-from flota.specs.task_templates import template_data
+from flota.specs.services.task_templates import NodeFacts as NodeFacts
+from flota.specs.services.task_templates import template_data
 from flota.templates import Template, TemplateError
 from flota.v1.ids import container_id
 from flota.v1.network_options import HOST

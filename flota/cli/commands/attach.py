@@ -25,8 +25,8 @@ async def attach(session: Session, task: str, no_stdin: bool, detach_keys: str |
 
     Input needs a service created with --interactive; without it you only see the output.
     """
-    from flota.cli import terminal
-    from flota.cli.exec_session import Conversation
+    from flota.cli.streams import terminal
+    from flota.cli.streams.exec_session import Conversation
     from flota.client.errors import Missing
     from flota.client.lookup import task as find_task
     from flota.specs.syntax.detach_keys import USUAL

@@ -6,8 +6,8 @@ import time
 
 import click
 
+from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.cli.options import format_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -38,8 +38,8 @@ async def audit(session: Session, since: str | None, user: str | None, form: str
 
     "root" is a client on a machine's local socket; the machine's address is shown if it is not the leader.
     """
-    from flota.cli.logs import parse_since
     from flota.cli.service.scalars import read_flag
+    from flota.cli.streams.logs import parse_since
     from flota.v1.audit_pb2 import ListAuditRequest
 
     request = ListAuditRequest(user=user or "")

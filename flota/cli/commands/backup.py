@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
+from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.options import result_format_option
 from flota.cli.session import Session, talks
-from flota.cli.swarm_options import checked_address
+from flota.cli.swarm.options import checked_address
 
 if TYPE_CHECKING:
     from flota.rpc.backups import Backup
@@ -49,7 +49,7 @@ async def create(session: Session, file: Path | None, target: str | None) -> Non
     FILE is created or replaced only once the backup is complete and checked. With autolock it is encrypted with the
     unlock key.
     """
-    from flota.cli import backups
+    from flota.cli.volumes import backups
     from flota.v1.backups_pb2 import BackupLocation, BackUpRequest
 
     if (file is None) == (target is None):

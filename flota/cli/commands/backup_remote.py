@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, BinaryIO, TextIO
 
 import click
 
-from flota.cli import backups
+from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option
 from flota.cli.commands.backup import replacing
 from flota.cli.commands.backup_target import server_keys_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import confirmed, force_option, format_option, quiet_option
 from flota.cli.session import Session, talks
+from flota.cli.volumes import backups
 
 if TYPE_CHECKING:
     from flota.v1.backups_pb2 import BackupRepository

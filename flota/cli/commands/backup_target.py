@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any, TextIO, TypeVar
 
 import click
 
+from flota.cli.arguments.options import format_option, quiet_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Group
-from flota.cli.options import format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -92,7 +92,7 @@ async def _store(
     session: Session, changed: BackupTarget, server_keys: TextIO | None, swarm_backup: str | None, **texts: str | None
 ) -> None:
     from flota.cli.service.scalars import read_flag
-    from flota.specs.syntax.backups import parse_backup
+    from flota.specs.volumes.backup_syntax import parse_backup
     from flota.v1.backups_pb2 import SetBackupTargetRequest
 
     for field, text in texts.items():
@@ -119,7 +119,7 @@ async def _targets(session: Session) -> list[BackupTarget]:
 @talks
 async def ls(session: Session, form: str | None, quiet: bool) -> None:
     """List the targets."""
-    from flota.specs.syntax.backups import plan_text
+    from flota.specs.volumes.backup_syntax import plan_text
 
     rows = [
         {

@@ -22,7 +22,7 @@ def completion(ctx: click.Context, shell: str) -> None:
     """Print the script that makes SHELL complete flota's commands, flags and names."""
     from click.shell_completion import ShellComplete, get_completion_class
 
-    from flota.cli.variables import COMPLETE_VARIABLE
+    from flota.cli.arguments.variables import COMPLETE_VARIABLE
 
     found = get_completion_class(shell)
     assert found is not None

@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option, quiet_option
 from flota.cli.failures import BadFlag, CommandFailed, fail_with
 from flota.cli.groups import Command, Group
-from flota.cli.options import format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import warn
 from flota.client import contexts, credentials

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.options import data_format_option
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:

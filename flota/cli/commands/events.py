@@ -6,8 +6,8 @@ import time
 
 import click
 
+from flota.cli.arguments.options import filter_option
 from flota.cli.groups import Command
-from flota.cli.options import filter_option
 from flota.cli.session import Session, talks
 
 _KINDS = ("service", "task", "node", "network", "secret", "config", "cluster", "volume", "backup", "notifier")
@@ -42,10 +42,10 @@ async def events(
     Runs until Ctrl-C or --until. Managers remember the last 10,000 changes of the cluster's state; from before their
     start, the last 1,000 events.
     """
-    from flota.cli.events import EventPrinter, follow
-    from flota.cli.filters import Filters
-    from flota.cli.logs import parse_since
+    from flota.cli.arguments.filters import Filters
     from flota.cli.service.scalars import read_flag
+    from flota.cli.streams.events import EventPrinter, follow
+    from flota.cli.streams.logs import parse_since
     from flota.v1.control_pb2 import EventsRequest
 
     wanted = Filters(filters, _FILTERS)

@@ -66,9 +66,9 @@ async def exec_command(
     TASK is a task's id or name, SERVICE.SLOT, or a service (its running task in the lowest slot). A manager reaches all
     tasks of the swarm, a worker only its own. The exit status is the command's.
     """
-    from flota.cli import terminal
-    from flota.cli.environment import read_environment
-    from flota.cli.exec_session import Conversation
+    from flota.cli.arguments.environment import read_environment
+    from flota.cli.streams import terminal
+    from flota.cli.streams.exec_session import Conversation
     from flota.specs.syntax.detach_keys import USUAL
     from flota.v1.tasks_pb2 import ExecStart
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from flota.cli.content import read_content
+from flota.cli.arguments.content import read_content
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
@@ -110,8 +110,9 @@ async def build(
     quiet: bool,
 ) -> None:
     """Build an image on this node from DIRECTORY, without the files that its .dockerignore excludes."""
-    from flota.cli.building import Options
-    from flota.cli.building import build as build_image
+    from flota.cli.building import print_output
+    from flota.client.building import Options
+    from flota.client.building import build as build_image
 
     options = Options(
         references=tags,
@@ -130,4 +131,4 @@ async def build(
         if not value:
             raise BadFlag(f"invalid --build-context {name!r}: NAME=VALUE is needed")
     dockerfile = Path(file) if file else None
-    click.echo(await build_image(session, directory, dockerfile, options, quiet=quiet))
+    click.echo(await build_image(session, directory, dockerfile, options, on_output=None if quiet else print_output))

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, BinaryIO
 import click
 
 from flota.cli import completion
-from flota.cli.content import open_file
+from flota.cli.arguments.content import open_file
+from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import result_format_option
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.batch import for_each
 from flota.cli.failures import BadFlag, CommandFailed
-from flota.cli.filters import Filters
 from flota.cli.groups import Command
-from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
-from flota.cli.volume_options import node_option
+from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.names import suggestion_from
 
@@ -68,7 +68,7 @@ async def ls(
     """List the images on this node, or on others; through a context, on all."""
     wanted = Filters([*filters, *([f"reference={reference}"] if reference else [])], _FILTERS)
     wanted.one_of("dangling", ("true", "false"))
-    from flota.cli.all_nodes import Answers, ask_all
+    from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import ListImagesRequest
 

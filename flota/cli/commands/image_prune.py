@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import confirmed, filter_option, force_option
+from flota.cli.arguments.times import moment
 from flota.cli.failures import BadFlag
-from flota.cli.filters import Filters
 from flota.cli.groups import Command
-from flota.cli.options import confirmed, filter_option, force_option
 from flota.cli.session import Session, talks
-from flota.cli.times import moment
-from flota.cli.volume_options import node_option
+from flota.cli.volumes.options import node_option
 from flota.client import lookup
 
 _FILTERS = ("until", "label")
@@ -42,7 +42,7 @@ async def prune(
 
     --filter until=168h: only those that were pulled and last needed longer ago.
     """
-    from flota.cli.all_nodes import Answers, ask_all
+    from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.client.human import decimal_size
     from flota.v1.disks_pb2 import NodeDiskRequest, PruneNodeImagesRequest
     from flota.v1.local_pb2 import PruneBuildCacheRequest, PruneImagesRequest, PruneImagesResponse

@@ -8,9 +8,9 @@ import sys
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import result_format_option
 from flota.cli.groups import Command
-from flota.cli.options import result_format_option
-from flota.cli.screen import order
+from flota.cli.output.screen import order
 from flota.cli.session import Session, talks
 
 _BAR = 40

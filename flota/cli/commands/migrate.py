@@ -44,7 +44,7 @@ async def migrate(session: Session, source: str, secret: tuple[str, ...], apply:
     Shows the plan for each object. The Docker swarm is not changed, and names that exist here already are skipped.
     Objects that cannot be copied are listed with the reason; --apply then creates nothing.
     """
-    from flota.cli.content import read_content
+    from flota.cli.arguments.content import read_content
     from flota.client.routes import fit_to_managers
     from flota.gateway.migration import plan
     from flota.gateway.swarm_reader import read_swarm

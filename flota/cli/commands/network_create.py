@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from flota.cli.arguments.options import label_option, refused_option, result_format_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.options import label_option, refused_option, result_format_option
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:

@@ -7,12 +7,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli import completion
-from flota.cli.batch import remove_each
-from flota.cli.failures import CommandFailed
-from flota.cli.filters import Filters
-from flota.cli.groups import Command
-from flota.cli.inspection import inspect_each
-from flota.cli.options import (
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import (
     confirmed,
     filter_option,
     format_option,
@@ -20,6 +16,10 @@ from flota.cli.options import (
     no_trunc_option,
     quiet_option,
 )
+from flota.cli.batch import remove_each
+from flota.cli.failures import CommandFailed
+from flota.cli.groups import Command
+from flota.cli.inspection import inspect_each
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, reads, talks
 from flota.client import lookup

@@ -6,9 +6,9 @@ import time
 
 import click
 
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.groups import Command
-from flota.cli.options import confirmed, filter_option, force_option
 from flota.cli.session import Session, talks
 from flota.client.session import failure_of
 
@@ -26,7 +26,7 @@ async def prune(session: Session, filters: tuple[str, ...], force: bool) -> None
     """
     import grpc
 
-    from flota.cli.times import moment
+    from flota.cli.arguments.times import moment
     from flota.client.human import natural
     from flota.v1.control_pb2 import ListNetworksRequest, ListServicesRequest, RemoveNetworkRequest
 

@@ -68,11 +68,11 @@ def add(**flags: Any) -> None:
 def _wanted(flags: dict[str, Any]) -> Wanted:
     import ipaddress
 
-    from flota.cli.packages import read_files
     from flota.cli.provisioning.adding import Wanted
     from flota.cli.provisioning.ssh import destination_of
     from flota.cli.service.scalars import read_flag
-    from flota.cli.swarm_options import checked_address
+    from flota.cli.swarm.options import checked_address
+    from flota.cli.upgrade.packages import read_files
     from flota.specs.syntax.pairs import key_value
 
     destinations = list(dict.fromkeys(map(destination_of, flags["machines"])))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import inspect_format_option, pretty_option
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
-from flota.cli.options import inspect_format_option, pretty_option
 from flota.cli.session import Session, reads
 from flota.client import lookup
 

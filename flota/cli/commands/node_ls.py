@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.options import filter_option, format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, reads
 

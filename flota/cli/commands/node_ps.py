@@ -5,12 +5,12 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
+from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.failures import fail_with
-from flota.cli.filters import Filters
 from flota.cli.groups import Command
-from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, reads
-from flota.cli.task_filters import check_states, passes
 from flota.client import lookup
 
 _FILTERS = ("id", "name", "label", "desired-state")

@@ -84,15 +84,15 @@ async def update(
         )
     click.echo(node)
     if wait or limit is not None:
-        from flota.cli.draining import wait_until_empty
+        from flota.cli.swarm.draining import wait_until_empty
 
         await wait_until_empty(session, await lookup.node(session, node), limit)
 
 
 async def _paths_in_use(session: Session, wanted: str) -> dict[str, str]:
     """Name → path of the node's binds and disks to which replicas write."""
-    from flota.specs.task_templates import expand
-    from flota.specs.volume_writers import lasting_volumes, may_be_local
+    from flota.specs.services.task_templates import expand
+    from flota.specs.volumes.writers import lasting_volumes, may_be_local
     from flota.v1.control_pb2 import ListFilters, ListTasksRequest
     from flota.v1.types_pb2 import TaskState
 

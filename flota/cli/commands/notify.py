@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli.arguments.options import format_option, quiet_option
 from flota.cli.completion import one_of
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.options import format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.specs.notifications import TOPICS, status_text, topics_text

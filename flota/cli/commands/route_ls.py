@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.arguments.options import format_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.options import format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 

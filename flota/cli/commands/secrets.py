@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 import click
 
 from flota.cli import completion
-from flota.cli.groups import Command, Group
-from flota.cli.options import (
+from flota.cli.arguments.options import (
     filter_option,
     format_option,
     inspect_format_option,
@@ -19,13 +18,14 @@ from flota.cli.options import (
     refused_option,
     result_format_option,
 )
+from flota.cli.groups import Command, Group
 from flota.cli.session import Session, reads, talks
 from flota.client import lookup
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from flota.cli.filters import Filters
+    from flota.cli.arguments.filters import Filters
     from flota.v1.objects_pb2 import Config, Secret
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -76,7 +76,7 @@ def _create(kind: Kind) -> click.Command:
     async def create(
         session: Session, name: str, file: str, labels: tuple[str, ...], template_driver: str, form: str | None
     ) -> None:
-        from flota.cli.content import read_content
+        from flota.cli.arguments.content import read_content
         from flota.cli.service.scalars import read_flag
         from flota.specs.syntax.pairs import key_value
         from flota.stacks.encodings import warning_of_mark
@@ -110,7 +110,7 @@ def _ls(kind: Kind) -> click.Command:
     @quiet_option()
     @reads
     async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet: bool) -> None:
-        from flota.cli.filters import Filters
+        from flota.cli.arguments.filters import Filters
         from flota.cli.output.secrets import CONFIG_COLUMNS, SECRET_COLUMNS, print_files
         from flota.v1.control_pb2 import ListSecretsRequest
 

@@ -28,9 +28,9 @@ from flota.cli.session import Session, talks
 @talks
 async def create(session: Session, /, image: str, arguments: tuple[str, ...], **flags: Any) -> None:
     """Create a service from IMAGE. Each of its tasks runs COMMAND, or the image's own command."""
-    from flota.cli.environment import read_environment
+    from flota.cli.arguments.environment import read_environment
     from flota.cli.service.flags import spec_of_flags
-    from flota.cli.service.following import FollowOptions
+    from flota.cli.service.outcome import FollowOptions
     from flota.cli.service.references import fill_in
     from flota.client.image_pins import pin
     from flota.v1.control_pb2 import CreateServiceRequest

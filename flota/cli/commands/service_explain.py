@@ -26,7 +26,7 @@ async def explain(session: Session, service: str, history: bool, nodes: bool) ->
     from flota.cli.output.explanation import explanation
     from flota.cli.output.tasks import hostnames
     from flota.client import lookup
-    from flota.client.stacks.followed import followed, in_one_line
+    from flota.client.stacks.git_sync import followed, in_one_line
     from flota.specs.ownership import STACK
     from flota.v1.control_pb2 import ExplainServiceRequest, ListNodesRequest
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import format_option
 from flota.cli.session import Session, talks
 from flota.client.services import revisions_of
 

@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 import click
 
 from flota.cli import completion
-from flota.cli.colours import wanted
+from flota.cli.arguments.options import no_resolve_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.options import no_resolve_option
+from flota.cli.output.colours import wanted
 from flota.cli.session import Session, talks
 from flota.client import lookup
 
@@ -109,8 +109,8 @@ async def show_logs(
     stack: str = "",
 ) -> None:
     """`largest`: the largest number of a slot. `stack`: its later services are followed, too."""
-    from flota.cli.logs import Style, Writer, parse_since
     from flota.cli.service.scalars import read_flag
+    from flota.cli.streams.logs import Style, Writer, parse_since
     from flota.client.logs import follow as follow_logs
     from flota.v1.logs_pb2 import LogOptions, LogSelector
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, reads
 
 _FILTERS = ("id", "label", "mode", "name")

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.groups import Command
-from flota.cli.options import detach_option, quiet_option, timeout_option
-from flota.cli.service.following import FollowOptions
+from flota.cli.service.outcome import FollowOptions
 from flota.cli.session import Session, talks
 from flota.client import lookup
 

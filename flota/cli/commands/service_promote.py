@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import detach_option, quiet_option, timeout_option
-from flota.cli.service.following import FollowOptions, change
+from flota.cli.service.outcome import FollowOptions, change
 from flota.cli.session import Session, talks
 from flota.client import lookup
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option, quiet_option, timeout_option
 from flota.cli.groups import Command
-from flota.cli.options import detach_option, quiet_option, timeout_option
-from flota.cli.service.following import FollowOptions, change_each
+from flota.cli.service.outcome import FollowOptions, change_each
 from flota.cli.session import Session, talks
 from flota.client import lookup
 from flota.client.services import restart_tasks, start_tasks, stop_tasks

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option, quiet_option
 from flota.cli.failures import FAILED, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import format_option, quiet_option
 from flota.cli.session import Session, talks
 from flota.client import lookup
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option, quiet_option, result_format_option, timeout_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import detach_option, quiet_option, result_format_option, timeout_option
-from flota.cli.service.following import FollowOptions, change, change_each
+from flota.cli.service.outcome import FollowOptions, change, change_each
 from flota.cli.session import Session, talks
 from flota.client import lookup
 from flota.client.errors import InvalidInput
@@ -68,7 +68,7 @@ async def scale(
 ) -> None:
     """Set the number of replicas of one or more services. All are checked before any is changed."""
     from flota.client.services import set_replicas
-    from flota.specs.replicas import scale_refusal
+    from flota.specs.services.replicas import scale_refusal
 
     wanted = [_scale(text) for text in scales]
     found = await lookup.every(session, lookup.service, [name for name, _ in wanted])

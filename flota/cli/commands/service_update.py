@@ -31,13 +31,13 @@ _CONTROL = {"detach", "standstill", "quiet", "rollback", "form", "with_registry_
 @talks
 async def update(session: Session, /, service: str, **flags: Any) -> None:
     """Change SERVICE; tasks that no longer match its spec are replaced by a rolling update."""
+    from flota.cli.arguments.environment import read_environment
     from flota.cli.commands.service_scale import go_back
-    from flota.cli.environment import read_environment
     from flota.cli.service.flags import changed_spec
-    from flota.cli.service.following import FollowOptions, change
+    from flota.cli.service.outcome import FollowOptions, change
     from flota.cli.service.references import fill_in
     from flota.client.image_pins import pin
-    from flota.specs.replicas import replicas_of
+    from flota.specs.services.replicas import replicas_of
     from flota.v1.control_pb2 import UpdateServiceRequest
 
     options = FollowOptions(flags["detach"], flags["quiet"], flags["form"], flags["standstill"])

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option, timeout_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.options import detach_option, timeout_option
 from flota.cli.session import Session, talks
 from flota.cli.stack.project import file_options, load_stack
 

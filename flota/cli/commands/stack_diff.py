@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import data_format_option
 from flota.cli.groups import Command
-from flota.cli.options import data_format_option
 from flota.cli.session import Session, talks
 from flota.cli.stack.project import file_options, load_stack
 

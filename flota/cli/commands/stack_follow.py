@@ -7,8 +7,8 @@ from typing import IO, Any
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option
 from flota.cli.groups import Command
-from flota.cli.options import detach_option
 from flota.cli.service.options import Decorator
 from flota.cli.session import Session, talks
 
@@ -48,7 +48,7 @@ async def follow(
     Run it again to change how; flags that you leave out return to their defaults.
     """
     from flota.cli.service.scalars import read_flag
-    from flota.client.stacks.followed import until_looked
+    from flota.client.stacks.git_sync import until_looked
     from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.v1.control_pb2 import GetClusterRequest
@@ -72,7 +72,7 @@ async def follow(
 @talks
 async def sync(session: Session, name: str, detach: bool) -> None:
     """Deploy the newest commit of the branch that STACK follows now, also if it has failed or was changed by hand."""
-    from flota.client.stacks.followed import until_looked
+    from flota.client.stacks.git_sync import until_looked
     from flota.v1.following_pb2 import SyncStackRequest
 
     answer = await session.control.SyncStack(SyncStackRequest(name=name))

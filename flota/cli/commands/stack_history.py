@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import detach_option, format_option, no_trunc_option, quiet_option, timeout_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import detach_option, format_option, no_trunc_option, quiet_option, timeout_option
 from flota.cli.session import Session, talks
 from flota.client.names import suggestion_from
 

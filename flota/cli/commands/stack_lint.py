@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli.arguments.options import data_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import data_format_option
 from flota.cli.stack.project import file_options, project_of, read_sources
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from collections import Counter
 import click
 
 from flota.cli import completion
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.groups import Command
-from flota.cli.options import filter_option, format_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, reads, talks
 from flota.client.names import suggestion_from
 
@@ -24,7 +24,7 @@ async def ls(session: Session, form: str | None) -> None:
     """List the stacks that have services or follow a repository."""
     from flota.cli.output.tables import Column, print_rows
     from flota.client.human import natural
-    from flota.client.stacks.followed import followed, shown
+    from flota.client.stacks.git_sync import followed, shown
     from flota.client.stacks.inventory import of_stack
     from flota.stacks.translation.names import NAMESPACE
     from flota.v1.control_pb2 import ListServicesRequest

@@ -5,11 +5,11 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
+from flota.cli.arguments.task_filters import check_states, passes
 from flota.cli.groups import Command
-from flota.cli.options import filter_option, format_option, no_resolve_option, no_trunc_option, quiet_option
 from flota.cli.session import Session, reads
-from flota.cli.task_filters import check_states, passes
 from flota.client.names import no_such_stack
 
 _FILTERS = ("id", "name", "node", "desired-state")

@@ -7,8 +7,8 @@ import sys
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command
-from flota.cli.options import format_option
 from flota.cli.session import Session, talks
 
 
@@ -27,7 +27,7 @@ from flota.cli.session import Session, talks
 @talks
 async def stats(session: Session, tasks: tuple[str, ...], no_stream: bool, no_trunc: bool, form: str | None) -> None:
     """Show the resource usage of tasks: CPU, memory, network, disks, processes. Default: all running tasks."""
-    from flota.cli.stats import Board, once, watch
+    from flota.cli.streams.stats import Board, once, watch
 
     board = Board(form, no_trunc)
     if no_stream:

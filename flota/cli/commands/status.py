@@ -6,8 +6,8 @@ from typing import Any
 
 import click
 
+from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
-from flota.cli.options import inspect_format_option
 from flota.cli.session import Session, talks
 
 # Lines of each list: together they fit one screen.
@@ -31,7 +31,7 @@ async def status(session: Session, form: str | None, everything: bool) -> None:
 
 
 def _lines(shape: dict[str, Any], everything: bool) -> list[str]:
-    from flota.cli.colours import painted
+    from flota.cli.output.colours import painted
     from flota.cli.output.tables import align
 
     nodes, managers, services, tasks = (shape[key] for key in ("Nodes", "Managers", "Services", "Tasks"))

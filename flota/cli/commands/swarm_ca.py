@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.content import read_content
+from flota.cli.arguments.content import read_content
+from flota.cli.arguments.options import quiet_option, refused_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import quiet_option, refused_option
 from flota.cli.session import Session, talks
 from flota.client.retry import retry_on_conflict
 

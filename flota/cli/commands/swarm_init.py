@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from flota.cli.content import read_content
+from flota.cli.arguments.content import read_content
+from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.options import result_format_option
 from flota.cli.session import Session, talks
-from flota.cli.swarm_options import address_options, checked_address, cluster_options, set_cluster_spec, unlock_words
+from flota.cli.swarm.options import address_options, checked_address, cluster_options, set_cluster_spec, unlock_words
 
 _LARGEST_PEM = 1 << 20
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import result_format_option
 from flota.cli.session import Session, talks
-from flota.cli.swarm_options import address_options, checked_address
+from flota.cli.swarm.options import address_options, checked_address
 
 # A token has 85 characters; the limit keeps an endless device from being read for ever.
 _TOO_LONG = 4096
@@ -101,7 +101,7 @@ def _token(given: str | None, file: str | None) -> str:
         return given
     if file is None:
         raise click.UsageError("missing option '--token' or '--token-file'")
-    from flota.cli.content import read_content
+    from flota.cli.arguments.content import read_content
     from flota.stacks.encodings import decoded
 
     token = decoded(read_content(file, "join token", _TOO_LONG), "replace").strip()

@@ -6,11 +6,11 @@ import sys
 
 import click
 
+from flota.cli.arguments.options import quiet_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import quiet_option
 from flota.cli.session import Session, talks
-from flota.cli.swarm_options import unlock_words
+from flota.cli.swarm.options import unlock_words
 from flota.client.retry import retry_on_conflict
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from flota.cli.arguments.options import quiet_option, result_format_option
 from flota.cli.failures import CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import quiet_option, result_format_option
 from flota.cli.session import Session, talks
 from flota.client.retry import retry_on_conflict
 

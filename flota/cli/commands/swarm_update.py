@@ -10,8 +10,8 @@ import click
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
-from flota.cli.swarm_options import cluster_options, set_cluster_spec, unlock_words
-from flota.cli.swarm_subnets import report_renumbering, subnet_change, subnet_options
+from flota.cli.swarm.options import cluster_options, set_cluster_spec, unlock_words
+from flota.cli.swarm.subnets import report_renumbering, subnet_change, subnet_options
 from flota.client.retry import retry_on_conflict
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
-from flota.cli.options import inspect_format_option
 from flota.cli.session import Session, talks
 from flota.client.errors import ClientError
 from flota.client.session import failure_of

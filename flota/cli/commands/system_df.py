@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli.arguments.options import format_option
 from flota.cli.groups import Command, Group
-from flota.cli.options import format_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -38,7 +38,7 @@ async def df(session: Session, form: str | None) -> None:
     """Show what takes the space on each node; on a worker, only on that."""
     import grpc
 
-    from flota.cli.all_nodes import Answers, ask_all
+    from flota.cli.swarm.all_nodes import Answers, ask_all
     from flota.v1.disks_pb2 import NodeDiskRequest
     from flota.v1.local_pb2 import GetDiskUsageRequest
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from flota.cli.arguments.options import format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import format_option
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
-    from flota.cli.upgrade_plan import Picture
+    from flota.cli.upgrade.plan import Picture
     from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")
@@ -95,9 +95,9 @@ async def upgrade(
     import asyncio
 
     from flota.cli.commands.backup import save
-    from flota.cli.packages import distribute, read_files
-    from flota.cli.upgrade_plan import Plan, hindrance, in_order, is_done, name_of
-    from flota.cli.upgrade_run import RealSwarm, Stopped, carry_out
+    from flota.cli.upgrade.packages import distribute, read_files
+    from flota.cli.upgrade.plan import Plan, hindrance, in_order, is_done, name_of
+    from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
     from flota.v1.upgrades_pb2 import NodeRelease
 
     if form and not check:
@@ -150,7 +150,7 @@ async def upgrade(
 
 def _offered(picture: Picture) -> str:
     """The release in the nodes' package sources; empty when they have none. Raises CommandFailed."""
-    from flota.cli.upgrade_plan import offered
+    from flota.cli.upgrade.plan import offered
 
     versions = offered(picture.releases.values())
     if len(versions) > 1:
@@ -160,7 +160,7 @@ def _offered(picture: Picture) -> str:
 
 def _refuse_other_builds(picture: Picture, packages: Sequence[Package]) -> None:
     """Nodes are compared by version, so another build of the same version would silently stay uninstalled."""
-    from flota.cli.upgrade_plan import name_of
+    from flota.cli.upgrade.plan import name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 
     for given in packages:
@@ -182,7 +182,7 @@ def _print_check(
     picture: Picture, due: Sequence[str], hindrances: Mapping[str, str], target: str, form: str | None
 ) -> None:
     from flota.cli.output.tables import Column, print_rows
-    from flota.cli.upgrade_plan import in_order, is_manager, name_of
+    from flota.cli.upgrade.plan import in_order, is_manager, name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 
     rows = []

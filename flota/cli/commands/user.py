@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, cast
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option, quiet_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
-from flota.cli.options import format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 from flota.client.addresses import TCP, address_of, machines_of

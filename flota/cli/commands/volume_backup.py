@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli import backups, completion
+from flota.cli import completion
+from flota.cli.arguments.options import confirmed, force_option, format_option, quiet_option, result_format_option
 from flota.cli.groups import Group
-from flota.cli.options import confirmed, force_option, format_option, quiet_option, result_format_option
 from flota.cli.session import Session, talks
+from flota.cli.volumes import backups
 from flota.client import lookup
 
 if TYPE_CHECKING:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import volumes
+from flota.cli.arguments.options import label_option
 from flota.cli.failures import BadFlag
 from flota.cli.groups import Command
-from flota.cli.options import label_option
 from flota.cli.session import Session, talks
-from flota.cli.volume_options import node_option
+from flota.cli.volumes import actions as volumes
+from flota.cli.volumes.options import node_option
 
 
 @click.command(

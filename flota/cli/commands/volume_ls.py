@@ -7,16 +7,18 @@ from typing import Any
 
 import click
 
-from flota.cli import completion, volume_homes, volumes
+from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import filter_option, format_option, inspect_format_option, quiet_option
 from flota.cli.failures import BadFlag
-from flota.cli.filters import Filters
 from flota.cli.groups import Command
 from flota.cli.inspection import inspect_each
-from flota.cli.options import filter_option, format_option, inspect_format_option, quiet_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
-from flota.cli.volume_options import node_option
-from flota.cli.volumes import Placed
+from flota.cli.volumes import actions as volumes
+from flota.cli.volumes import homes as volume_homes
+from flota.cli.volumes.actions import Placed
+from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.errors import Missing
 from flota.client.human import suggestion

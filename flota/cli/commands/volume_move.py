@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command
-from flota.cli.options import format_option
 from flota.cli.output.tables import Column, print_rows
 from flota.cli.session import Session, talks
 
@@ -45,8 +45,8 @@ async def move(
     The data is copied while the tasks run; they stop only for the rest. After a failure the volume stays where it was.
     Ctrl-C ends the wait, not the move.
     """
-    from flota.cli import moving
     from flota.cli.service.scalars import read_flag
+    from flota.cli.volumes import moves as moving
     from flota.specs.syntax.units import parse_size
     from flota.v1.volume_transfers_pb2 import CancelVolumeMoveRequest, MoveVolumeRequest
 
@@ -73,7 +73,7 @@ async def move(
 @talks
 async def moves(session: Session, form: str | None) -> None:
     """List the moves in progress, and the last one of each volume."""
-    from flota.cli import moving
+    from flota.cli.volumes import moves as moving
     from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
 
     answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest())

@@ -7,7 +7,7 @@ import click
 from flota.cli import completion
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
-from flota.cli.volume_homes import age_of
+from flota.cli.volumes.homes import age_of
 from flota.client import lookup
 
 

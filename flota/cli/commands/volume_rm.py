@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import click
 
-from flota.cli import completion, volumes
+from flota.cli import completion
+from flota.cli.arguments.filters import Filters
+from flota.cli.arguments.options import confirmed, filter_option, force_option
 from flota.cli.batch import remove_each
 from flota.cli.failures import BadFlag, fail_with
-from flota.cli.filters import Filters
 from flota.cli.groups import Command
-from flota.cli.options import confirmed, filter_option, force_option
 from flota.cli.session import Session, talks
-from flota.cli.volume_options import node_option
+from flota.cli.volumes import actions as volumes
+from flota.cli.volumes.options import node_option
 from flota.client import lookup
 from flota.client.session import failure_of
 

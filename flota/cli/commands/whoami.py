@@ -6,8 +6,8 @@ from typing import Any
 
 import click
 
+from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
-from flota.cli.options import inspect_format_option
 from flota.cli.session import Session, talks
 
 

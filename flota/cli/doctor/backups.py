@@ -29,7 +29,7 @@ async def backup_findings(session: Session) -> list[Finding]:
 
 def findings(statuses: Sequence[BackupStatus]) -> Iterator[Finding]:
     """Backups that have failed or are overdue."""
-    from flota.specs.backup_status import subject, trouble
+    from flota.specs.volumes.backup_status import subject, trouble
 
     for status in statuses:
         if why := trouble(status):

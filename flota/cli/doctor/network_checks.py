@@ -14,7 +14,7 @@ from flota.cli.doctor.addresses import moved_without_word
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.client.session import failure_of
-from flota.specs.required_tunnels import cuts
+from flota.specs.networks.required_tunnels import cuts
 from flota.v1.checks_pb2 import CheckNetworksRequest, CheckNodeRequest, NetworkReport
 from flota.v1.containers_pb2 import ListBridgesRequest, ListContainersRequest
 from flota.v1.control_pb2 import GetClusterRequest, ListNetworksRequest, ListNodesRequest, ListTasksRequest

@@ -28,7 +28,7 @@ def report(found: list[Finding], form: str | None) -> None:
 
 
 def _lines(found: list[Finding]) -> list[str]:
-    from flota.cli.colours import painted
+    from flota.cli.output.colours import painted
 
     width = max((len(each.area) for each in found), default=0)
     lines = []

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator, Sequence
 
 from flota.cli.doctor.finding import Finding, failure, ok, warning
-from flota.cli.swarm_subnets import replacement, retired_addresses
-from flota.specs.subnets import Pools, collisions, in_use, overlap, subnets_of
+from flota.cli.swarm.subnets import replacement, retired_addresses
+from flota.specs.networks.subnets import Pools, collisions, in_use, overlap, subnets_of
 from flota.v1.address_ranges import parsed, ranges_of
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network, Node, Task

@@ -147,7 +147,7 @@ async def cluster(session: Session) -> list[Finding]:
 
 def volumes_on_loss(stored: Cluster, services: Iterable[Service]) -> Iterator[Finding]:
     """In a swarm of an earlier release, services whose task would start without its data when its node is lost."""
-    from flota.specs.volume_writers import on_loss, written_alone
+    from flota.specs.volumes.writers import on_loss, written_alone
 
     exposed = sorted(
         each.spec.annotations.name

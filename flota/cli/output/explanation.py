@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from flota.cli.output.tables import align
 from flota.client.human import since
-from flota.client.releases import release_facts
+from flota.client.rollout import release_facts
 from flota.client.summaries import mode_words
 from flota.specs.docker_api.values import word
 from flota.specs.schedules import schedule_facts
-from flota.specs.service_tasks import at_rest, awaits_restart, is_asleep, is_to_restart
+from flota.specs.services.service_tasks import at_rest, awaits_restart, is_asleep, is_to_restart
 from flota.v1.control_pb2 import ExplainServiceResponse, NodeVerdict
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import short_name, slot_name

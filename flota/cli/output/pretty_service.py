@@ -8,14 +8,14 @@ from flota.cli.output.pretty import Lines
 from flota.client.human import capital, since
 from flota.client.summaries import mode_words, protocol_word
 from flota.specs.docker_api.values import word
-from flota.specs.release_values import texts_of
-from flota.specs.replicas import replicas_of
+from flota.specs.rollout.values import texts_of
 from flota.specs.schedules import schedule_facts
-from flota.specs.service_tasks import is_asleep
-from flota.specs.syntax.backups import plan_text
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_asleep
 from flota.specs.syntax.devices import format_device
 from flota.specs.syntax.lost_after import lost_after_text
 from flota.specs.syntax.units import format_cpus, format_duration, format_size, nanoseconds_of
+from flota.specs.volumes.backup_syntax import plan_text
 from flota.v1.front_door import title_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ContainerSpec, TaskSpec

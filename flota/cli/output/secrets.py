@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TypeVar
 
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
 from flota.cli.output.pretty import Lines
 from flota.cli.output.tables import Column, print_rows
 from flota.client.human import labels_text, natural, since

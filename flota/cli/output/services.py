@@ -8,7 +8,7 @@ from flota.cli.output.tables import Column, print_rows
 from flota.client.human import natural, short_id, short_image
 from flota.client.summaries import mode_words, ports_text
 from flota.specs.schedules import instant_text, last_result, result_text
-from flota.specs.service_tasks import is_asleep, is_scheduled
+from flota.specs.services.service_tasks import is_asleep, is_scheduled
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Service
 

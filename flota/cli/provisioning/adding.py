@@ -20,17 +20,17 @@ import grpc.aio
 from flota.base.background import TaskGroup
 from flota.base.package_files import BadPackage, describe, file_name, pack_installed, running_version
 from flota.cli.failures import CommandFailed, fail_with
-from flota.cli.packages import PackageFile, swarm_package
 from flota.cli.provisioning import checks, remembering
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import Machine, MachineFailed, connected
+from flota.cli.upgrade.packages import PackageFile, swarm_package
 from flota.client import lookup
 from flota.client.errors import ClientError
 from flota.client.nodes import change
 from flota.client.reconnect import until_answered
 from flota.client.session import Session, connect, failure_of
-from flota.specs.subnets import warnings_for_node
+from flota.specs.networks.subnets import warnings_for_node
 from flota.v1.control_pb2 import GetClusterRequest, GetJoinTokensRequest, ListNetworksRequest, ListNodesRequest
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.specs_pb2 import NodeSpec

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from flota.cli.upgrade_plan import in_order
+from flota.cli.upgrade.plan import in_order
 from flota.client.session import Session
-from flota.specs.task_images import images_of, may_run_on
+from flota.specs.services.task_images import images_of, may_run_on
 from flota.v1.control_pb2 import ListFilters, ListNodesRequest, ListServicesRequest, ListTasksRequest
 from flota.v1.disks_pb2 import NodeDiskRequest
 from flota.v1.local_pb2 import Image

@@ -10,13 +10,13 @@ from contextlib import AsyncExitStack, suppress
 
 import click
 
-from flota.cli.draining import wait_until_empty
 from flota.cli.failures import CommandFailed
 from flota.cli.provisioning import losses, remembering
 from flota.cli.provisioning.facts import Facts, gather_facts
 from flota.cli.provisioning.rights import require_admin
 from flota.cli.provisioning.ssh import MachineFailed, connected, destination_of
-from flota.cli.upgrade_plan import absent, is_manager, name_of
+from flota.cli.swarm.draining import wait_until_empty
+from flota.cli.upgrade.plan import absent, is_manager, name_of
 from flota.client import lookup
 from flota.client.addresses import SSH, machines_of
 from flota.client.errors import Missing

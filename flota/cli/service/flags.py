@@ -13,9 +13,9 @@ from flota.cli.service.lists import Warn, change_lists
 from flota.cli.service.options import LISTS
 from flota.cli.service.scalars import choice, read_flag, set_scalars
 from flota.client.services import set_replicas
-from flota.specs import release_settings
 from flota.specs.errors import did_you_mean
-from flota.specs.release_values import set_values, syntax_of
+from flota.specs.rollout import settings as release_settings
+from flota.specs.rollout.values import set_values, syntax_of
 from flota.specs.syntax.units import duration_message, parse_duration
 from flota.specs.words import words
 from flota.v1.specs_pb2 import ServiceSpec

@@ -17,13 +17,13 @@ from flota.cli.service.scalars import read_flag
 from flota.specs import capabilities
 from flota.specs.errors import BadValue
 from flota.specs.settings import LISTS, Setting
-from flota.specs.syntax.backups import parse_backup
 from flota.specs.syntax.devices import GPU, parse_device, parse_gpus
 from flota.specs.syntax.hosts import parse_host
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.syntax.pairs import key_value
 from flota.specs.syntax.ports import parse_port, port_number, protocol_of
 from flota.specs.syntax.routes import parse_place, parse_route
+from flota.specs.volumes.backup_syntax import parse_backup
 from flota.v1.front_door import place_of
 from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
 from flota.v1.types_pb2 import ConfigReference, GenericResource, PortConfig, SecretReference

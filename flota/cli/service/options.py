@@ -8,9 +8,16 @@ from typing import Any
 import click
 
 from flota.cli import completion
+from flota.cli.arguments.options import (
+    detach_option,
+    quiet_option,
+    refused_option,
+    result_format_option,
+    timeout_option,
+)
 from flota.cli.completion import one_of
-from flota.cli.options import detach_option, quiet_option, refused_option, result_format_option, timeout_option
-from flota.specs import release_settings, settings
+from flota.specs import settings
+from flota.specs.rollout import settings as release_settings
 from flota.specs.settings import Setting
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.colours import wanted
+from flota.cli.output.colours import wanted
 from flota.cli.output.objects import print_data
 
 if TYPE_CHECKING:

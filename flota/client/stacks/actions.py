@@ -14,9 +14,9 @@ from flota.client.image_pins import pin_all
 from flota.client.registry_auth import credentials_for
 from flota.client.stacks import direct
 from flota.client.stacks.deploy_lock import who
-from flota.client.stacks.followed import followed
-from flota.client.stacks.following import Follower, submit
+from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
+from flota.client.stacks.progress import Follower, submit
 from flota.client.stacks.reporting import Options, Reporter
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan

@@ -24,7 +24,7 @@ from flota.client.stacks.inventory import inventory, tasks_of
 from flota.client.stacks.removed_tasks import wait_until_gone
 from flota.client.stacks.reporting import Options, Reporter, wait_for
 from flota.client.waiting import Display
-from flota.specs.convergence import Convergence
+from flota.specs.services.convergence import Convergence
 from flota.stacks import changes as planned
 from flota.stacks import records
 from flota.stacks.fingerprint import same_secret

@@ -12,7 +12,7 @@ from flota.specs.docker_api.shapes import Json, driver, head, named, some
 from flota.specs.docker_api.shown_spec import service_spec, task_spec
 from flota.specs.docker_api.values import time_of, word
 from flota.specs.docker_json import to_json
-from flota.specs.replicas import replicas_of
+from flota.specs.services.replicas import replicas_of
 from flota.specs.syntax.units import nanoseconds_of
 from flota.specs.words import word as word_of
 from flota.v1 import log_drivers

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.rules.images import check_image
 from flota.specs.rules.templates import check_template
-from flota.specs.rules.volume_copies import check_copies
+from flota.specs.volumes.copy_rules import check_copies
 from flota.specs.words import check_word
 from flota.v1.types_pb2 import Mount, OnLoss
 

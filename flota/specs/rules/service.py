@@ -12,8 +12,6 @@ from typing import Any
 from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.errors import NotSupported, SpecError, within
 from flota.specs.limits import MAX_TASKS
-from flota.specs.replicas import most_replicas
-from flota.specs.rules.backups import check_backups
 from flota.specs.rules.names import (
     check_annotations,
     check_duration,
@@ -21,13 +19,15 @@ from flota.specs.rules.names import (
     check_service_name,
     check_unique,
 )
-from flota.specs.rules.releases import check_autoscale, check_canary, check_follow_image, check_release
+from flota.specs.rules.rollout import check_autoscale, check_canary, check_follow_image, check_release
 from flota.specs.rules.routes import check_routes
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
-from flota.specs.rules.volume_copies import check_copied_volumes
+from flota.specs.services.replicas import most_replicas
 from flota.specs.settings import SETTINGS
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.specs.volumes.backup_rules import check_backups
+from flota.specs.volumes.copy_rules import check_copied_volumes
 from flota.specs.words import check_word, word
 from flota.v1.network_options import STABLE_ADDRESS_OPTION, keeps_address
 from flota.v1.specs_pb2 import ServiceSpec

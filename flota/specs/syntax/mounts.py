@@ -8,9 +8,9 @@ from posixpath import isabs, normpath
 
 from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
-from flota.specs.rules.volume_copies import MOST_COPIES
 from flota.specs.syntax.pairs import read_pairs, split_fields
 from flota.specs.syntax.units import duration_message, parse_duration, parse_size
+from flota.specs.volumes.copy_rules import MOST_COPIES
 from flota.specs.words import read_word, word, words
 from flota.v1.types_pb2 import Mount, OnLoss
 

@@ -12,20 +12,20 @@ from typing import TypeVar
 
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
-from flota.manager.control.statuses import status_of
 from flota.manager.controllers.acme.expiry import listed
+from flota.manager.operations.statuses import status_of
 from flota.manager.orchestrator.tasks import serves
-from flota.manager.orchestrator.update_status import is_under_way
+from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Store
 from flota.manager.store.schema import ANY_COPIED
 from flota.rpc.auth.site_certificates import Summary, warning_time
-from flota.specs import backup_status
-from flota.specs.convergence import reason
-from flota.specs.following import short
+from flota.specs.git_sync import short
 from flota.specs.ownership import STACK
 from flota.specs.schedules import FAILURES, last_result, run_name, state_word
-from flota.specs.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
-from flota.specs.task_images import only_copy_warnings
+from flota.specs.services.convergence import reason
+from flota.specs.services.service_tasks import at_rest, given_up, has_done_its_work, is_idle, is_job, is_scheduled
+from flota.specs.services.task_images import only_copy_warnings
+from flota.specs.volumes import backup_status
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.releases_pb2 import Gate
 from flota.v1.schedules_pb2 import JobRun

@@ -9,15 +9,15 @@ from itertools import islice
 import structlog
 
 from flota.manager.access.owners import caller_of
+from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.controllers.schedules.decide import Decision, decide
-from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
 from flota.manager.operations import Operation, Operations, runs
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.store import Event, StoreError, Transaction
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.specs.schedules import is_enabled_by_labels, is_swarm_cronjob
-from flota.specs.service_tasks import is_scheduled
+from flota.specs.services.service_tasks import is_scheduled
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.task_states import is_terminal

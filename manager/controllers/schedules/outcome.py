@@ -7,12 +7,12 @@ from random import Random
 
 from flota.manager.clock import seconds
 from flota.manager.orchestrator import runs
-from flota.manager.orchestrator.lost_nodes import is_away
+from flota.manager.orchestrator.lost_nodes.replacing import is_away
 from flota.manager.orchestrator.restart import ended_by_itself, why_ended
 from flota.manager.orchestrator.slots import World, by_slot
 from flota.manager.orchestrator.tasks import is_heard
 from flota.manager.store import ReadTables
-from flota.specs.convergence import reason
+from flota.specs.services.convergence import reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import TaskSpec

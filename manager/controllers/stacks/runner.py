@@ -23,8 +23,8 @@ from flota.manager.operations.signatures import Unproven
 from flota.manager.store import Conflict, Transaction, TransactionTooLarge
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError, OutOfSequence, Unavailable
-from flota.specs.convergence import Goal, update_mark
-from flota.specs.stability import Stuck
+from flota.specs.services.convergence import Goal, update_mark
+from flota.specs.services.stability import Stuck
 from flota.specs.syntax.units import NANO, nanoseconds_of
 from flota.stacks import changes, records
 from flota.v1.ids import new_id

@@ -6,8 +6,8 @@ from contextlib import suppress
 
 from flota.manager.clock import Clock
 from flota.manager.store import Event, Store, WatchClosed
-from flota.specs.convergence import Convergence, Goal
-from flota.specs.stability import Stability, Stuck
+from flota.specs.services.convergence import Convergence, Goal
+from flota.specs.services.stability import Stability, Stuck
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.stack_pb2 import StackRun
 from flota.v1.store_pb2 import StoreAction

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import cache
 
-from flota.specs import release_settings
 from flota.specs.limits import MAX_TASKS
-from flota.specs.release_values import syntax_of
-from flota.specs.syntax.backups import MAX_KEPT, PERIODS
+from flota.specs.rollout import settings as release_settings
+from flota.specs.rollout.values import syntax_of
 from flota.specs.syntax.mounts import absolute
+from flota.specs.volumes.backup_syntax import MAX_KEPT, PERIODS
 from flota.stacks.compose.canonical import builds, entries, mounts, ports
 from flota.stacks.compose.canonical.leaves import (
     Reader,

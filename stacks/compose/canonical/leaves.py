@@ -13,7 +13,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from flota.specs.errors import BadValue
-from flota.specs.release_values import Syntax
+from flota.specs.rollout.values import Syntax
 from flota.specs.syntax.lost_after import lost_after_text, parse_lost_after
 from flota.specs.syntax.units import format_cpus, format_duration, parse_cpus, parse_duration, parse_size
 from flota.stacks.compose.notes import NO_BREAK, WEB_SPACE, note, note_quotes

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from flota.specs.errors import BadValue
-from flota.specs.rules.volume_copies import MOST_COPIES
 from flota.specs.syntax.mounts import (
     AFFINITY,
     DURATIONS,
@@ -17,6 +16,7 @@ from flota.specs.syntax.mounts import (
     set_recursive,
 )
 from flota.specs.syntax.units import duration_message, parse_duration
+from flota.specs.volumes.copy_rules import MOST_COPIES
 from flota.specs.words import word, words
 from flota.stacks.compose.canonical.entries import file_mode
 from flota.stacks.compose.canonical.leaves import (

@@ -13,7 +13,7 @@ import pyrage
 import pytest
 from ruamel.yaml import YAML
 
-from flota.cli.checkout.reading import read_commit
+from flota.checkout.reading import read_commit
 from flota.stacks.sops import decrypted
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest
 from tests.cluster.following.repository import Repository

@@ -11,7 +11,7 @@ from flota.worker.images.config import ImageConfig
 from flota.worker.runtime.container import BadContainer, ContainerError, Exit, PlacedFile
 from flota.worker.runtime.mounts import below, bind_at, delete, mount, unmount, unmount_below, unmount_directories
 from flota.worker.runtime.runtime import Runtime
-from flota.worker.volumes import VolumeInUse, VolumeNotFound
+from flota.worker.volumes.store import VolumeInUse, VolumeNotFound
 from tests.cluster.runtime.world import World, eventually, running, said
 
 

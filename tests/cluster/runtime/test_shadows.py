@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from flota.v1.types_pb2 import Mount
-from flota.worker.copies.shadows import NoState, Shadows
-from flota.worker.runtime import keeper_program
+from flota.worker.runtime import watchdog_program
 from flota.worker.runtime.container import BadContainer
-from flota.worker.transfer import differ
-from flota.worker.transfer.mirror import Mirror
+from flota.worker.volumes.copies.snapshots import NoState, Shadows
+from flota.worker.volumes.transfer import differ
+from flota.worker.volumes.transfer.mirror import Mirror
 from tests.cluster.runtime.world import eventually
 from tests.unit.transfer.trees import account
 
@@ -63,8 +63,8 @@ async def test_a_keeper_thaws_and_kills_without_the_worker(world, runtime):
     keepers = runtime.keepers
     one = await keepers.freezable(id)
     # As a helper leaves it that dies in a freeze.
-    keeper_program.write_deadline(one.deadline_file, keepers.now() + 0.2)
-    keeper_program.set_frozen(one.group, True)
+    watchdog_program.write_deadline(one.deadline_file, keepers.now() + 0.2)
+    watchdog_program.set_frozen(one.group, True)
     await eventually(lambda: not runtime._cgroups.is_frozen(id))
     await writes_on(data)
     keepers.end_freeze(id)

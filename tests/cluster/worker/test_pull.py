@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import grpc.aio
 import pytest
 
-from flota.manager.dispatcher.registry_auth import Helpers
+from flota.manager.dispatcher.images.registry_auth import Helpers
 from flota.rpc.errors import PermissionDenied, error_from
 from flota.v1.local_pb2 import PullImageRequest
 from flota.v1.types_pb2 import TaskState

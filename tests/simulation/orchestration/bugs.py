@@ -8,10 +8,12 @@ from dataclasses import replace
 from typing import Any
 
 from flota.manager.allocator import addresses
+from flota.manager.changes import commit
 from flota.manager.dispatcher.assignments import Assignments
-from flota.manager.dispatcher.peers import is_ready
-from flota.manager.orchestrator import enforcer, loop, lost_nodes, migration, reaper, replacement, slots, update
-from flota.manager.orchestrator.changes import commit
+from flota.manager.dispatcher.networks.peers import is_ready
+from flota.manager.orchestrator import enforcer, loop, reaper, relocation, slots
+from flota.manager.orchestrator.lost_nodes import replacing
+from flota.manager.orchestrator.update import replacement, updater
 from flota.manager.scheduler import demand as demands
 from flota.manager.scheduler import filters, nodes
 from flota.v1.objects_pb2 import Task
@@ -29,18 +31,18 @@ def _asks_for_less(**less: Any) -> list[Replacement]:
 
 def _plan_of(**other: Any) -> list[Replacement]:
     """The updater reads its configuration wrongly."""
-    read = update.Plan.of
-    return [(update.Plan, "of", staticmethod(lambda service: replace(read(service), **other)))]
+    read = updater.Plan.of
+    return [(updater.Plan, "of", staticmethod(lambda service: replace(read(service), **other)))]
 
 
 def _one_more_at_once() -> list[Replacement]:
-    read = update.Plan.of
+    read = updater.Plan.of
 
-    def more(service: Any) -> update.Plan:
+    def more(service: Any) -> updater.Plan:
         plan = read(service)
         return replace(plan, parallelism=plan.parallelism + 1 if plan.parallelism else 0)
 
-    return [(update.Plan, "of", staticmethod(more))]
+    return [(updater.Plan, "of", staticmethod(more))]
 
 
 def _deletes_what_runs() -> list[Replacement]:
@@ -78,16 +80,16 @@ STORMS: dict[str, Callable[[], list[Replacement]]] = {
 BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
     "OneMoreAtOnceThanAllowed": _one_more_at_once,
     "StopsFirstAlways": lambda: _plan_of(start_first=False),
-    "MovesStopFirst": lambda: [(migration, "starts_first", lambda service: False)],
-    "MovesAllAtOnce": lambda: [(migration, "is_changing", lambda *_: False)],
-    "AnUpdateForgetsTheOneBefore": lambda: [(update, "_serves", lambda slot: True)],
+    "MovesStopFirst": lambda: [(relocation, "starts_first", lambda service: False)],
+    "MovesAllAtOnce": lambda: [(relocation, "is_changing", lambda *_: False)],
+    "AnUpdateForgetsTheOneBefore": lambda: [(updater, "_serves", lambda slot: True)],
 }
 
 
 # … and those that only silent nodes show (promises.py).
 WEATHER: dict[str, Callable[[], list[Replacement]]] = {
-    "StopsWhatIsSilent": lambda: [(lost_nodes, "set_aside", lambda *_: None)],
-    "ForgetsLostAfter": lambda: [(lost_nodes, "lost_after", lambda *_: 0.0)],
+    "StopsWhatIsSilent": lambda: [(replacing, "set_aside", lambda *_: None)],
+    "ForgetsLostAfter": lambda: [(replacing, "lost_after", lambda *_: 0.0)],
     "SendsTrafficToSilentNodes": lambda: [(Assignments, "_gets_traffic", lambda self, task: is_ready(task))],
 }
 

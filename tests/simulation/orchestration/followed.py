@@ -5,12 +5,12 @@ import hashlib
 from contextlib import asynccontextmanager
 
 from flota.base.git import GitError
-from flota.manager.controllers.following.images import FollowedImages
-from flota.manager.controllers.following.loop import FollowedStacks
+from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.stacks import history, lock
 from flota.manager.controllers.stacks.loop import StackController
-from flota.manager.operations import following
-from flota.specs.following import state_of
+from flota.manager.operations import git_sync
+from flota.specs.git_sync import state_of
 from flota.stacks.compose.loading import Source, load
 from flota.stacks.errors import ComposeError
 from flota.stacks.records import unpack
@@ -99,7 +99,7 @@ class Followed(Jobs):
 
     async def follow(self, text, **fields):
         self.servers.push(text)
-        await self.do(following.follow, "shop", FollowSpec(url="git://git.test/shop", branch="main", **fields))
+        await self.do(git_sync.follow, "shop", FollowSpec(url="git://git.test/shop", branch="main", **fields))
         await asyncio.sleep(200)
 
     async def push(self, text):

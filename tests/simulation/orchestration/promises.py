@@ -21,10 +21,10 @@ from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING
 
-from flota.manager.dispatcher.presence import LEADER_FOUND_WITHIN
+from flota.manager.availability import LEADER_FOUND_WITHIN
 from flota.manager.orchestrator.loop import decide
 from flota.manager.orchestrator.slots import World
-from flota.specs.service_tasks import is_job, place_of
+from flota.specs.services.service_tasks import is_job, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateConfig
 from tests.simulation.orchestration.rules import BrokenRule

@@ -10,7 +10,7 @@ import pytest
 from flota.manager.clock import timestamp
 from flota.manager.controllers import autoscaling
 from flota.manager.operations import services
-from flota.specs.replicas import replicas_of
+from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.test_silence import story

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from flota.manager.controllers.notifications.conditions import look
-from flota.manager.operations import following, notifiers
+from flota.manager.operations import git_sync, notifiers
 from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
 from flota.v1.local_pb2 import ResolveImageResponse
@@ -120,7 +120,7 @@ async def test_an_image_that_was_changed_by_hand_is_drift_until_the_next_sync():
         await world.edit('task { container { image: "other:1" } }', "shop_web")
         await asyncio.sleep(200)
         assert world.status.drift == ["service shop_web has another image"]
-        await world.do(following.sync, "shop")
+        await world.do(git_sync.sync, "shop")
         await asyncio.sleep(200)
         assert (world.state, world.container().image) == (("synced", "c1"), f"app:1@{digest('1')}")
 

@@ -8,7 +8,7 @@ import pytest
 
 from flota.manager.operations import files, services
 from flota.rpc.errors import FailedPrecondition
-from flota.specs.replicas import replicas_of
+from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.releases import Releases

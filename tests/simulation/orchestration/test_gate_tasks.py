@@ -2,7 +2,7 @@
 
 import asyncio
 
-from flota.manager.dispatcher.peers import Endpoint, is_ready, peers_of
+from flota.manager.dispatcher.networks.peers import Endpoint, is_ready, peers_of
 from flota.v1.objects_pb2 import Task
 from tests.simulation.orchestration.test_homes import set_swarm
 from tests.simulation.orchestration.test_releases import running

@@ -7,8 +7,9 @@ from collections import defaultdict
 import pytest
 
 from flota.manager.control.tasks import shown_with_node
-from flota.manager.orchestrator import lost_nodes, update_plan
-from flota.manager.scheduler import homes
+from flota.manager.orchestrator.lost_nodes import replacing
+from flota.manager.orchestrator.update import plan as update_plan
+from flota.manager.volumes import homes
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
@@ -126,7 +127,7 @@ def test_one_writer_and_one_directory_in_any_weather(seed: int) -> None:
 BUGS = {
     "ForgetsHomes": (homes, "bindings", lambda *_: ()),
     "TakesAnyCopy": (homes, "_places", lambda name, _, __, tables: homes._hostnames(tables.nodes.by("volume", name))),
-    "ReplacesASilentWriter": (lost_nodes, "_awaited_volume", lambda *_: ""),
+    "ReplacesASilentWriter": (replacing, "_awaited_volume", lambda *_: ""),
     "StartsFirst": (update_plan, "starts_first", lambda spec, config: True),
 }
 

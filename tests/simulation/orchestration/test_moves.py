@@ -6,10 +6,10 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from flota.manager.controllers.moves import writes
-from flota.manager.controllers.moves.groups import group_of
-from flota.manager.controllers.moves.loop import Moves, Refused
 from flota.manager.store import StoreError
+from flota.manager.volumes.moves import writes
+from flota.manager.volumes.moves.groups import group_of
+from flota.manager.volumes.moves.loop import Moves, Refused
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import NodeAvailability, OnLoss, UpdateStatus, Volume

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from flota.manager.control.services import update_as_requested
-from flota.manager.controllers.moves.groups import group_of
 from flota.manager.controllers.notifications.conditions import short_services
 from flota.manager.operations import services
 from flota.manager.operations.sleep import put_to_sleep
+from flota.manager.volumes.moves.groups import group_of
 from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import UpdateServiceRequest
 from flota.v1.task_states import is_replica

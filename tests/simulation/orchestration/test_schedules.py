@@ -11,8 +11,8 @@ from flota.manager.control.event_summaries import summarize
 from flota.manager.controllers.schedules import loop
 from flota.manager.operations import files, runs, services
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, OutOfSequence, PermissionDenied
-from flota.specs.convergence import Convergence
 from flota.specs.schedules import schedule_warnings
+from flota.specs.services.convergence import Convergence
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.types_pb2 import Annotations, NodeState, TaskState
 from flota.v1.users_pb2 import User, UserRole

@@ -3,8 +3,8 @@
 import asyncio
 
 from flota.manager.controllers.notifications import conditions
-from flota.manager.dispatcher.image_holders import ImageHolders
-from flota.manager.dispatcher.image_keeper import ImageKeeper
+from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.dispatcher.images.replicator import ImageKeeper
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from tests.simulation.orchestration.scheduled import jobs, story
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.specs.service_tasks import given_up
+from flota.specs.services.service_tasks import given_up
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.web import web

@@ -7,8 +7,8 @@ from inspect import Signature, signature
 
 import pytest
 
-from flota.manager.control.statuses import status_of
 from flota.manager.control.tasks import shown_with_node
+from flota.manager.operations.statuses import status_of
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState, UpdateStatus
 from tests.simulation.orchestration.machines import Machine

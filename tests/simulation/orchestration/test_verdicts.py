@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from flota.manager.orchestrator import update_status
+from flota.manager.orchestrator.update import update_status
 from flota.v1.types_pb2 import NodePressure, TaskState, UpdateConfig, UpdateStatus
 from tests.simulation.orchestration.web import RUNNING, Fewest, web
 from tests.simulation.orchestration.world import Faults, World

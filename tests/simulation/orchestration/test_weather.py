@@ -15,8 +15,8 @@ from random import Random
 
 import pytest
 
-from flota.manager.orchestrator import update_status
-from flota.specs.service_tasks import is_job, place_of
+from flota.manager.orchestrator.update import update_status
+from flota.specs.services.service_tasks import is_job, place_of
 from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, TaskState, UpdateConfig
 from tests.simulation.orchestration.machines import Machine
 from tests.simulation.orchestration.seeds import seeds

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from flota.specs.constraints import node_fits
-from flota.specs.service_tasks import is_outdated, place_of
+from flota.specs.services.service_tasks import is_outdated, place_of
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState, UpdateStatus
 

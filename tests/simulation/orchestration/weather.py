@@ -11,7 +11,7 @@ from random import Random
 from types import SimpleNamespace
 from unittest.mock import patch
 
-from flota.manager.dispatcher.presence import GRACE
+from flota.manager.dispatcher.liveness.presence import GRACE
 from flota.manager.dispatcher.term import Term
 from flota.rpc.errors import Unavailable
 from flota.v1.ids import new_id

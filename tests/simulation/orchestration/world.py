@@ -13,7 +13,7 @@ from random import Random
 
 from flota.manager.availability import set_spec
 from flota.manager.clock import timestamp
-from flota.manager.orchestrator.leader import LeaderLoop, leader_loops
+from flota.manager.leader_loops import LeaderLoop, leader_loops
 from flota.manager.store import Store, Transaction
 from flota.manager.task_status import note_start
 from flota.v1.features import LEVEL

@@ -7,14 +7,14 @@ import math
 import shutil
 from contextlib import asynccontextmanager
 
-from flota.manager.controllers.copies import plan, promotion
-from flota.manager.controllers.leases import rules
-from flota.manager.controllers.moves import decide, writes
-from flota.manager.controllers.moves.runner import Runner
-from flota.manager.scheduler import homes
-from flota.worker.leases import Leases
-from flota.worker.transfer import receiver
-from flota.worker.volume_copies import Copies
+from flota.manager.volumes import homes
+from flota.manager.volumes.copies import plan, promotion
+from flota.manager.volumes.leases import rules
+from flota.manager.volumes.moves import decide, writes
+from flota.manager.volumes.moves.runner import Runner
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.leases import Leases
+from flota.worker.volumes.transfer import receiver
 
 _extend, _withdraw, _record, _copy = Leases._extend, rules.Grants.withdraw_expired, plan.record, promotion._copy
 _passes, _step = receiver.Passes.__init__, Runner._step

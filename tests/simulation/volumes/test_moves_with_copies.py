@@ -6,15 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from flota.manager.controllers.moves import writes
+from flota.manager.volumes.moves import writes
 from flota.rpc.errors import FailedPrecondition
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import Driver, Mount
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
-from flota.worker.transfer import journal
-from flota.worker.volume_copies import Copies
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.transfer import journal
 from tests.simulation.orchestration.test_homes import errors, machines, set_swarm
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.test_stories import home, promote, story
@@ -46,7 +46,7 @@ def test_a_disk_is_lost_while_two_volumes_move_to_their_only_copy(step, monkeypa
             if step == "both adoptions":
                 monkeypatch.setattr(writes, "change_home", refuse)
                 monkeypatch.setattr(
-                    "flota.manager.controllers.moves.runner.Runner._retire", lambda *_, undo: asyncio.sleep(0)
+                    "flota.manager.volumes.moves.runner.Runner._retire", lambda *_, undo: asyncio.sleep(0)
                 )
             assert not await begin_move(world, "data", target.id)
             steps = {

@@ -8,8 +8,8 @@ from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
 from flota.manager.controllers.notifications import conditions
-from flota.manager.dispatcher.volume_users import writers_of_copies
 from flota.manager.metrics.volume_copies import CopyMetrics
+from flota.manager.volumes.users import writers_of_copies
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.simulation.orchestration.test_homes import errors, machines, set_swarm
 from tests.simulation.virtual_time import run

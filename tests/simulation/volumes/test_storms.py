@@ -9,9 +9,9 @@ import asyncio
 
 import pytest
 
-from flota.manager.controllers.copies.plan import common_copies
-from flota.manager.controllers.moves import writes
-from flota.manager.controllers.moves.groups import group_of
+from flota.manager.volumes.copies.plan import common_copies
+from flota.manager.volumes.moves import writes
+from flota.manager.volumes.moves.groups import group_of
 from flota.specs.syntax.mounts import parse_mount
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
 from tests.simulation.orchestration import test_weather

@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager, closing, contextmanager
 
 from flota.rpc.errors import Unavailable
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, TransferPeer
-from flota.worker.copies.shadows import NoState
-from flota.worker.transfer import frames, helper
-from flota.worker.transfer.differ import Differ, scan
-from flota.worker.transfer.frames import Change
-from flota.worker.transfer.mirror import Mirror
-from flota.worker.transfer.receiver import Passes, recover
+from flota.worker.volumes.copies.snapshots import NoState
+from flota.worker.volumes.transfer import frames, helper
+from flota.worker.volumes.transfer.differ import Differ, scan
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.mirror import Mirror
+from flota.worker.volumes.transfer.receiver import Passes, recover
 
 
 @contextmanager
@@ -81,7 +81,7 @@ def _until_the_end(changes):
 
 
 class Sessions:
-    """worker/transfer/sessions.py. An identity is a machine."""
+    """worker/volumes/transfer/sessions.py. An identity is a machine."""
 
     def __init__(self):
         self._receivers = {}
@@ -113,7 +113,7 @@ class Shadow:
 
 
 class Shadows:
-    """worker/copies/shadows.py. Nothing else runs during a pass, which is as good as a freeze."""
+    """worker/volumes/copies/snapshots.py. Nothing else runs during a pass, which is as good as a freeze."""
 
     def __init__(self, machine):
         self._machine = machine

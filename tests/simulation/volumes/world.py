@@ -19,24 +19,24 @@ from google.protobuf import message_factory
 
 from flota.base.background import cancel
 from flota.base.pipe import Pipe
-from flota.manager.controllers.copies import nodes as copy_nodes
-from flota.manager.controllers.copies.loop import Copies
-from flota.manager.controllers.copies.service import VolumeCopies
-from flota.manager.controllers.leases import WriterLeases
-from flota.manager.controllers.moves import nodes as move_nodes
-from flota.manager.controllers.moves.loop import Moves
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.store import StoreError
+from flota.manager.volumes.copies import nodes as copy_nodes
+from flota.manager.volumes.copies.loop import Copies
+from flota.manager.volumes.copies.service import VolumeCopies
+from flota.manager.volumes.leases import WriterLeases
+from flota.manager.volumes.moves import nodes as move_nodes
+from flota.manager.volumes.moves.loop import Moves
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.v1 import volume_rounds_pb2, volume_transfers_pb2
 from flota.v1.types_pb2 import Volume
-from flota.worker import volume_copies
-from flota.worker.copies import calls as round_calls
-from flota.worker.leases import Leases
 from flota.worker.runtime.container import ContainerError
-from flota.worker.transfer import calls as transfer_calls
-from flota.worker.transfer import system
-from flota.worker.volumes import Volumes
+from flota.worker.volumes import copy_store
+from flota.worker.volumes.copies import calls as round_calls
+from flota.worker.volumes.leases import Leases
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import calls as transfer_calls
+from flota.worker.volumes.transfer import system
 from tests.simulation.orchestration import machines
 from tests.simulation.orchestration.ledger import BY_LEADER
 from tests.simulation.orchestration.weather import Weather
@@ -114,7 +114,7 @@ class Machine(machines.Machine):
     async def _run(self):
         self.leases, self.volumes = Leases(lambda: self.kernel), Volumes(self.disk / "volumes")
         self.volumes.changed = self._news.set
-        copies = volume_copies.Copies(self.volumes, self._only_reads)
+        copies = copy_store.Copies(self.volumes, self._only_reads)
         self.servicers = {
             "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
             "VolumeRounds": round_calls.RoundCalls(copies, Shadows(self), lambda: self),
@@ -246,7 +246,7 @@ class World(Weather):
         with ExitStack() as stack:
             self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="flota-volumes-")))
             for where, name, other in (
-                *((module, "sessions", sessions) for module in (volume_copies, round_calls, transfer_calls)),
+                *((module, "sessions", sessions) for module in (copy_store, round_calls, transfer_calls)),
                 (asyncio, "to_thread", _at_once),
                 (os, "fsync", lambda descriptor: None),
                 (system, "sync_file_system", lambda descriptor: None),

@@ -6,7 +6,7 @@ import pytest
 
 from flota.manager.allocator.addresses import Exhausted
 from flota.manager.allocator.networks import Networks
-from flota.specs.subnets import Pools
+from flota.specs.networks.subnets import Pools
 from flota.v1.objects_pb2 import Network
 
 

@@ -1,7 +1,7 @@
 """Networks in the nodes' own LAN: addresses from its range, no VXLAN, no virtual addresses."""
 
 from flota.manager.allocator.state import Allocation
-from flota.manager.dispatcher.peers import services_of
+from flota.manager.dispatcher.networks.peers import services_of
 from flota.manager.store import LocalProposer, Store, Transaction
 from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.types_pb2 import PortConfig

@@ -13,7 +13,7 @@ from flota.manager.bootstrap import create_cluster, first_identity, pool_warning
 from flota.manager.operations.subnets import change_subnets
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import FlotaError
-from flota.specs.subnets import warnings_for_node
+from flota.specs.networks.subnets import warnings_for_node
 from flota.v1.address_ranges import MOST_RANGES, first_free, parsed, reported
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.local_pb2 import InitRequest

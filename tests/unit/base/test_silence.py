@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from flota.base import silence
-from flota.base.silence import Silence
+from flota.base import idle_times
+from flota.base.idle_times import Silence
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from flota.base.silence import Silence
     ],
 )
 def test_the_kernel_knows_since_when(monkeypatch: pytest.MonkeyPatch, listens: str, calls: str, name: str) -> None:
-    monkeypatch.setattr(silence, "_PAUSE", 0)
+    monkeypatch.setattr(idle_times, "_PAUSE", 0)
     family = socket.AF_INET6 if ":" in listens else socket.AF_INET
     looking = Silence()
     with socket.create_server((listens, 0), family=family, dualstack_ipv6=listens == "::") as server:

@@ -23,9 +23,9 @@ from flota.manager.access.sessions import Sessions
 from flota.manager.access.users import Users
 from flota.manager.control.servicer import Control as RealControl
 from flota.manager.controllers.stacks.loop import StackController
+from flota.manager.leader_loops import leader_loops
 from flota.manager.logbroker.broker import LogBroker
 from flota.manager.operations import Operations
-from flota.manager.orchestrator.leader import leader_loops
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.rpc.servers import local_server

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.cli.checkout.builds import _check, _digest
-from flota.cli.checkout.output import BuildOutput
+from flota.checkout.builds import _check, _digest
+from flota.checkout.output import BuildOutput
 from flota.stacks.errors import ComposeError
 from flota.stacks.translation.builds import Build
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from flota.cli.all_nodes import ask_all
 from flota.cli.output.tasks import print_tasks
+from flota.cli.swarm.all_nodes import ask_all
 from flota.client import contexts, credentials
 from flota.client.errors import Forbidden, Refused
 from flota.client.session import connect

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from flota.specs.convergence import Convergence, Goal, reason, update_mark
-from flota.specs.stability import Stability
+from flota.specs.services.convergence import Convergence, Goal, reason, update_mark
+from flota.specs.services.stability import Stability
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState, RestartPolicy, TaskState, UpdateStatus
 

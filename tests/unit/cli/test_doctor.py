@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from flota.base.stored import release
-from flota.cli import colours
 from flota.cli.doctor import machine, swarm
 from flota.cli.doctor.finding import Finding
 from flota.cli.doctor.machine import Machine
+from flota.cli.output import colours
 from flota.manager.bootstrap import first_identity
 from flota.v1.objects_pb2 import Cluster, FloatingAddress, ManagerStatus, Node, Task
 from flota.v1.types_pb2 import NodeRole, NodeState

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import grpc
 
-from flota.cli import events
-from flota.cli.filters import Filters
+from flota.cli.arguments.filters import Filters
+from flota.cli.streams import events
 from flota.v1.control_pb2 import EventsRequest
 from flota.v1.store_pb2 import SwarmEvent
 from tests.unit.cli.conftest import Flota

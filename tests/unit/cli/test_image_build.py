@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.build_context import Ignored, tar_of
+from flota.client.build_context import Ignored, tar_of
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.environment import read_environment
+from flota.cli.arguments.environment import read_environment
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 

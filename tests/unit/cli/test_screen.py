@@ -9,8 +9,8 @@ import click
 import pytest
 
 from flota.cli.main import main
+from flota.cli.output.screen import guarded, order
 from flota.cli.output.tables import Column, print_rows
-from flota.cli.screen import guarded, order
 
 NAME = "w1\x1b[2K\x1b]0;title\x07"
 

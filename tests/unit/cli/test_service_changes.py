@@ -259,7 +259,7 @@ def test_the_wait_goes_on_when_another_manager_leads(swarm: Daemon, flota: Flota
 def test_a_global_service_without_a_node_is_told_of_and_not_waited_for(
     working: Daemon, flota: Flota, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flota.specs.stability._NO_NODE_SECONDS", 0.2)
+    monkeypatch.setattr("flota.specs.services.stability._NO_NODE_SECONDS", 0.2)
     done = create(flota, "--name", "agent", "--mode", "global", "--constraint", "node.labels.x==y", "busybox")
     assert (done.status, done.err) == (0, "")
     assert done.lines[-1] == "agent: no node takes its tasks now; they start when one does"

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from flota.cli.environment import read_environment
+from flota.cli.arguments.environment import read_environment
 from flota.cli.failures import BadFlag
 from flota.v1.specs_pb2 import ServiceSpec
 from tests.unit.cli.test_service_flags import created, updated

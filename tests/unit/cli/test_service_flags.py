@@ -8,9 +8,9 @@ import click
 import pytest
 from google.protobuf import text_format
 
+from flota.cli.arguments.environment import read_environment
 from flota.cli.commands.service_create import create
 from flota.cli.commands.service_update import update
-from flota.cli.environment import read_environment
 from flota.cli.failures import describe
 from flota.cli.service.flags import changed_spec, spec_of_flags
 from flota.cli.service.lists import Warn

@@ -3,7 +3,7 @@
 import pytest
 
 from flota.cli.failures import BadFlag
-from flota.cli.terminal import detach_keys
+from flota.cli.streams.terminal import detach_keys
 from flota.specs.syntax.detach_keys import USUAL, Detaching
 
 

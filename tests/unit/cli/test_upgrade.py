@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli import upgrade_plan, upgrade_run
 from flota.cli.commands import upgrade
+from flota.cli.upgrade import plan as upgrade_plan
+from flota.cli.upgrade import run as upgrade_run
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.upgrades_pb2 import Package, Upgrade
 from tests.unit.cli.conftest import Flota

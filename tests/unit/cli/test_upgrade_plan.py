@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from flota.cli.session import Session
-from flota.cli.upgrade_plan import Picture, Plan, hindrance, in_order, name_of
-from flota.cli.upgrade_run import RealSwarm, Stopped, carry_out
+from flota.cli.upgrade.plan import Picture, Plan, hindrance, in_order, name_of
+from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
 from flota.simulation import virtual_time
 from flota.v1.objects_pb2 import ManagerStatus, Node
 from flota.v1.types_pb2 import NODE_ROLE_MANAGER, NODE_ROLE_WORKER, NODE_STATE_DOWN, NODE_STATE_READY

@@ -6,9 +6,9 @@ from flota.dashboard.charts import charts, nice, size
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL, FAR, NEAR, STEP, Figures, Line, Used
 from flota.dashboard.pages import parts_of
-from flota.dashboard.pictures import HUES, Pictures, summarize
 from flota.dashboard.services import question
 from flota.dashboard.tailing import plain
+from flota.dashboard.view_models import HUES, Pictures, summarize
 from flota.v1.control_pb2 import NodeVerdict
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.tasks_pb2 import TaskStats

@@ -14,7 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.dispatcher.silent_nodes import SilentNodes
+from flota.manager.dispatcher.liveness.unreachable_nodes import SilentNodes
 from flota.manager.logbroker import LogBroker
 from flota.manager.nodecalls import NodeCalls, TaskCalls
 from flota.manager.store import Store, Transaction

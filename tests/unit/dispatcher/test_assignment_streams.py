@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.dispatcher import connection_draining
+from flota.manager.dispatcher.networks import connection_draining
 from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, UpdateTaskStatusRequest
 from flota.v1.objects_pb2 import Config, NodeDescription, Secret

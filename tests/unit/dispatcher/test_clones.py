@@ -6,7 +6,14 @@ import pytest
 
 from flota.cli.doctor.addresses import taken_back
 from flota.manager.clock import timestamp
-from flota.manager.dispatcher.clones import BACK_WITHIN, RESTART_WITHIN, RETURN_WITHIN, Clones, Machine, note_machine
+from flota.manager.dispatcher.identity.clones import (
+    BACK_WITHIN,
+    RESTART_WITHIN,
+    RETURN_WITHIN,
+    Clones,
+    Machine,
+    note_machine,
+)
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
 from flota.v1.dispatcher_pb2 import ReportCloneRequest

@@ -6,8 +6,8 @@ from random import Random
 import grpc.aio
 import pytest
 
-from flota.manager.dispatcher.image_holders import IDS_SINCE, ImageHolders
-from flota.manager.dispatcher.layer_claims import LayerClaims
+from flota.manager.dispatcher.images.holders import IDS_SINCE, ImageHolders
+from flota.manager.dispatcher.images.layer_claims import LayerClaims
 from flota.v1.dispatcher_pb2 import HeartbeatRequest
 from flota.v1.images_pb2 import (
     ClaimLayerRequest,

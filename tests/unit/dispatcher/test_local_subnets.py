@@ -3,8 +3,8 @@
 from ipaddress import IPv4Network
 from random import Random
 
-from flota.specs.local_subnets import Source
-from flota.specs.subnets import Pools
+from flota.specs.networks.local_subnets import Source
+from flota.specs.networks.subnets import Pools
 from flota.v1.objects_pb2 import Cluster, Network, NodeDescription
 from flota.v1.types_pb2 import IpamConfig
 from tests.unit.dispatcher.swarm import Swarm

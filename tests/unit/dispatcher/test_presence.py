@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from flota.manager.dispatcher.presence import SESSIONS_PER_WINDOW, WINDOW, Presence
+from flota.manager.dispatcher.liveness.presence import SESSIONS_PER_WINDOW, WINDOW, Presence
 from flota.rpc.errors import FailedPrecondition, ResourceExhausted
 from flota.v1.types_pb2 import NodeState
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.manager.dispatcher.registry_auth import Helpers
+from flota.manager.dispatcher.images.registry_auth import Helpers
 from flota.rpc.errors import Unavailable
 
 IMAGE = "registry.test:5000/shop/web:1"

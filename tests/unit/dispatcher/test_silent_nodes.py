@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from flota.base.silence import Silence
-from flota.manager.dispatcher import presence
-from flota.manager.dispatcher.silent_nodes import SilentNodes
+from flota.base.idle_times import Silence
+from flota.manager.dispatcher.liveness import presence
+from flota.manager.dispatcher.liveness.unreachable_nodes import SilentNodes
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import PermissionDenied
 from flota.v1.dispatcher_pb2 import TellSilentNodesRequest

@@ -4,7 +4,7 @@ import pytest
 
 from flota.client.errors import Refused
 from flota.client.routes import fit_to_managers
-from flota.manager.dispatcher.front_doors import FrontDoors
+from flota.manager.dispatcher.networks.front_doors import FrontDoors
 from flota.specs.routing.earlier_releases import outdated_nodes
 from flota.specs.syntax.routes import parse_route
 from flota.specs.syntax.traefik import read_labels

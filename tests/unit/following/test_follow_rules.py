@@ -2,10 +2,10 @@
 
 import pytest
 
-from flota.manager.controllers.following import decisions
-from flota.manager.controllers.following.decisions import Step
+from flota.manager.controllers.git_sync import decisions
+from flota.manager.controllers.git_sync.decisions import Step
 from flota.specs.errors import SpecError
-from flota.specs.rules.following import check_follow
+from flota.specs.rules.git_sync import check_follow
 from flota.v1.following_pb2 import FollowSpec, FollowStatus
 from flota.v1.stack_pb2 import StackRun
 

@@ -16,7 +16,7 @@ from random import Random
 import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.manager.dispatcher.image_holders import MOST_HOLDERS, ImageHolders
+from flota.manager.dispatcher.images.holders import MOST_HOLDERS, ImageHolders
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import peer_channel

@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 
 from flota.base.background import cancel
-from flota.manager.controllers.backups.calls import BackupCalls
-from flota.manager.controllers.backups.jobs import BackupJobs
-from flota.manager.controllers.backups.loop import BackupLoop
-from flota.manager.controllers.backups.series import planned
 from flota.manager.operations import Operations
+from flota.manager.volumes.backups.calls import BackupCalls
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.loop import BackupLoop
+from flota.manager.volumes.backups.series import planned
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable
 from flota.simulation.virtual_time import VirtualClock, run
-from flota.specs.backup_status import state
 from flota.specs.ownership import STACK
-from flota.specs.syntax.backups import parse_backup
 from flota.specs.syntax.mounts import parse_mount
+from flota.specs.volumes.backup_status import state
+from flota.specs.volumes.backup_syntax import parse_backup
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
     BackUpRequest,

@@ -16,8 +16,8 @@ from flota.manager.dispatcher import Dispatcher
 from flota.manager.dispatcher.assignments import Assignments
 from flota.manager.dispatcher.session import Session
 from flota.manager.dispatcher.term import Term
+from flota.manager.leader_loops import leader_loops
 from flota.manager.orchestrator import replicated, slots
-from flota.manager.orchestrator.leader import leader_loops
 from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.scheduler.loop import Scheduler

@@ -1,6 +1,6 @@
 """Tasks of nodes that stay away."""
 
-from flota.manager.orchestrator.orphans import ORPHAN_AFTER, orphaned
+from flota.manager.orchestrator.lost_nodes.orphans import ORPHAN_AFTER, orphaned
 from flota.v1.types_pb2 import NodeState, TaskState
 from tests.unit.orchestrator.tables import FAILED, RUNNING, Tables
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.orchestrator import prefetch
+from flota.manager.orchestrator.update import prefetch
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 from tests.unit.orchestrator.tables import READY, REJECTED, RUNNING, SHUTDOWN

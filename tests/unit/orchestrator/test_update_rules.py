@@ -2,9 +2,9 @@
 
 import pytest
 
-from flota.manager.orchestrator.update_plan import Plan
+from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.task_status import note_start
-from flota.specs.service_tasks import is_outdated
+from flota.specs.services.service_tasks import is_outdated
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import ConfigChange, TaskState, UpdateConfig, UpdateStatus

@@ -5,8 +5,8 @@ import math
 import pytest
 
 from flota.cli.doctor.node_tunnels import node_tunnels
+from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.dispatcher.sanitizing import described
-from flota.manager.dispatcher.wan_nodes import WanNodes
 from flota.overlay.wan.device import peers_in
 from flota.overlay.wan.links import SILENCE, Links, Seen, wan_mtu
 from flota.v1.node_reach import TUNNEL_RANGES, is_hidden, is_inside, open_address_of, tunnel_address_of

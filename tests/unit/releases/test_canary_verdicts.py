@@ -8,7 +8,7 @@ import pytest
 from flota.door.configuration import backend_name
 from flota.door.model import Target
 from flota.door.traffic import Traffic, counters
-from flota.specs.canaries import fault_of
+from flota.specs.rollout.canaries import fault_of
 from flota.v1.releases_pb2 import CanaryConfig, Gate, RequestCounts
 from flota.v1.routes_pb2 import HttpRoute
 

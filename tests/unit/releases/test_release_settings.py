@@ -5,7 +5,7 @@ import pytest
 from flota.cli.failures import BadFlag
 from flota.cli.service.flags import changed_spec, spec_of_flags
 from flota.specs.errors import SpecError
-from flota.specs.release_values import texts_of
+from flota.specs.rollout.values import texts_of
 from flota.specs.rules.service import check_service
 
 ALL = {

@@ -4,7 +4,7 @@ import pytest
 
 from flota.specs.docker_json import to_json
 from flota.specs.errors import BadValue
-from flota.specs.syntax.backups import parse_backup
+from flota.specs.volumes.backup_syntax import parse_backup
 from flota.stacks.extension import extension_tree
 from tests.unit.stacks.help import refusal, spec
 

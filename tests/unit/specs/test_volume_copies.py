@@ -7,7 +7,7 @@ from flota.specs.errors import BadValue, SpecError
 from flota.specs.rules.cluster import check_cluster_spec
 from flota.specs.rules.service import check_service
 from flota.specs.syntax.mounts import parse_mount
-from flota.specs.volume_copies import every, lease_of, pause
+from flota.specs.volumes.copies import every, lease_of, pause
 from flota.stacks.compose.writing import to_yaml
 from flota.stacks.errors import ComposeError
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec

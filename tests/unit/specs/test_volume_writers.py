@@ -5,7 +5,7 @@ import pytest
 from flota.cli.doctor.swarm import volumes_on_loss
 from flota.specs.errors import BadValue
 from flota.specs.syntax.mounts import parse_mount
-from flota.specs.volume_writers import awaited_volume, is_made_to_stop_first
+from flota.specs.volumes.writers import awaited_volume, is_made_to_stop_first
 from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import OnLoss, UpdateConfig

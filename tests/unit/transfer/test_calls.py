@@ -16,10 +16,10 @@ from flota.v1.volume_transfers_pb2 import (
     SendVolumeRequest,
 )
 from flota.worker.runtime.container import BadContainer
-from flota.worker.transfer import sessions
-from flota.worker.transfer.calls import TransferCalls
-from flota.worker.volume_copies import Copies
-from flota.worker.volumes import Volumes
+from flota.worker.volumes.copy_store import Copies
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import sessions
+from flota.worker.volumes.transfer.calls import TransferCalls
 from tests.unit.images.test_other_nodes import Cluster
 from tests.unit.transfer.trees import account
 

@@ -10,11 +10,11 @@ from random import Random
 
 import pytest
 
-from flota.worker.transfer import attributes, differ, frames, journal, system, tree
-from flota.worker.transfer.applier import Applier
-from flota.worker.transfer.frames import Change
-from flota.worker.transfer.index import BLOCK, CHUNK, Index
-from flota.worker.transfer.tree import TransferError
+from flota.worker.volumes.transfer import attributes, differ, frames, journal, system, tree
+from flota.worker.volumes.transfer.applier import Applier
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Index
+from flota.worker.volumes.transfer.tree import TransferError
 from tests.unit.transfer.trees import Mirror, account
 
 

@@ -6,8 +6,8 @@ from itertools import count
 
 import pytest
 
-from flota.worker.transfer import fallback, journal, system
-from flota.worker.transfer.receiver import Passes, recover
+from flota.worker.volumes.transfer import fallback, journal, system
+from flota.worker.volumes.transfer.receiver import Passes, recover
 from tests.unit.transfer.trees import account
 
 

@@ -4,9 +4,9 @@ import os
 import stat
 from contextlib import closing
 
-from flota.worker.transfer import frames
-from flota.worker.transfer.applier import Applier
-from flota.worker.transfer.differ import Differ, scan
+from flota.worker.volumes.transfer import frames
+from flota.worker.volumes.transfer.applier import Applier
+from flota.worker.volumes.transfer.differ import Differ, scan
 
 
 def account(root):

@@ -11,10 +11,10 @@ from flota.rpc.errors import NotFound
 from flota.v1.backups_pb2 import BackUpResponse, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Driver
-from flota.worker.backups.calls import BackupServicer
-from flota.worker.backups.commands import commands_around
 from flota.worker.runtime.processes import Completed
-from flota.worker.volumes import Volumes
+from flota.worker.volumes.backups.calls import BackupServicer
+from flota.worker.volumes.backups.commands import commands_around
+from flota.worker.volumes.store import Volumes
 
 
 def runtime_in(state: Path) -> SimpleNamespace:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import pytest
 
 from flota.specs.rules.templates import FIELDS, check_template
-from flota.specs.task_templates import template_data
+from flota.specs.services.task_templates import template_data
 from flota.templates import Strings
 from flota.v1.dispatcher_pb2 import AssignmentChange
 from flota.v1.ids import container_id

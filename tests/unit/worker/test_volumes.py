@@ -21,12 +21,12 @@ from flota.v1.local_pb2 import (
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import WorkerConfig
 from flota.v1.types_pb2 import Driver, Mount, Volume
-from flota.worker import volume_mounts
 from flota.worker.agent.description import Description, describe
 from flota.worker.runtime.container import ContainerError
-from flota.worker.volume_calls import VolumeCalls, without_credentials
-from flota.worker.volume_users import service_users
-from flota.worker.volumes import Volumes
+from flota.worker.volumes import driver_mounts
+from flota.worker.volumes.calls import VolumeCalls, without_credentials
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.users import service_users
 
 NO_CONTEXT = cast(Any, None)
 
@@ -261,7 +261,7 @@ def test_filling_writes_through_no_link_of_another_container(tmp_path: Path) -> 
     # What another container that has the volume makes while it is filled.
     (data / "conf").symlink_to(outside)
     (data / "file").symlink_to(outside / "passwd")
-    program = [sys.executable, "-P", "-m", "flota.worker.copy_up", str(image), "1", str(data)]
+    program = [sys.executable, "-P", "-m", "flota.worker.volumes.copy_up", str(image), "1", str(data)]
     done = subprocess.run(program, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert (outside / "passwd").read_text() == "the node's"
@@ -276,10 +276,10 @@ async def test_what_options_say_is_mounted_and_in_no_command_line(calls: VolumeC
         assert os.statvfs(data).f_blocks * os.statvfs(data).f_frsize == 1 << 20
     finally:
         await calls.volumes.release("one")
-    options, credentials = volume_mounts.without_credentials("ro,username=u,password=hunter2,vers=3.0,domain=d")
+    options, credentials = driver_mounts.without_credentials("ro,username=u,password=hunter2,vers=3.0,domain=d")
     assert options == "ro,vers=3.0"
     assert credentials == "username=u\npassword=hunter2\ndomain=d\n"
-    assert volume_mounts.table("//nas/a b", Path("/x y"), "bind", "ro") == "//nas/a\\040b /x\\040y none bind,ro 0 0\n"
+    assert driver_mounts.table("//nas/a b", Path("/x y"), "bind", "ro") == "//nas/a\\040b /x\\040y none bind,ro 0 0\n"
 
 
 def test_no_password_of_a_server_leaves_the_node() -> None:

@@ -1,0 +1,1 @@
+"""Options and argument parsers that several commands share."""

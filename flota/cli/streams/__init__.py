@@ -1,0 +1,1 @@
+"""Output that continues until it is interrupted: events, logs, statistics and terminals."""

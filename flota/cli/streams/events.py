@@ -1,0 +1,155 @@
+"""Follows the cluster's events and prints them: as Docker does, through a Go template, as JSON lines, or as YAML.
+
+Survives a change of leader: it then requests the events since the last one from the next manager, and prints none
+twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from flota.cli.failures import BadFlag
+from flota.client.reconnect import until_true
+from flota.v1.control_pb2 import EventsRequest
+from flota.v1.store_pb2 import SwarmEvent
+
+if TYPE_CHECKING:
+    from flota.cli.arguments.filters import Filters
+    from flota.cli.session import Session
+
+# Docker's names for them.
+_DOCKERS_KINDS = {"container": "task", "daemon": "node"}
+# Tolerated clock skew between two leaders.
+_OVERLAP_SECONDS = 5
+
+
+class EventPrinter:
+    """Prints the events that match the filters. Raises BadFlag for a bad template."""
+
+    def __init__(self, wanted: Filters, form: str | None) -> None:
+        self._wanted = wanted
+        self._form = form
+        self._template = None
+        if form not in (None, "", "json", "yaml"):
+            from flota.templates import Template, TemplateError
+
+            try:
+                self._template = Template(str(form))
+            except TemplateError as error:
+                raise BadFlag(f"invalid --format {form!r}: {error}") from None
+
+    def print(self, event: SwarmEvent) -> None:
+        """Print a line for `event`, if it matches."""
+        if not self.takes(event):
+            return
+        if self._form == "json":
+            from flota.templates import to_json
+
+            click.echo(to_json(shape(event)))
+        elif self._form == "yaml":
+            from flota.stacks.compose.writing import any_to_yaml
+
+            click.echo(f"---\n{any_to_yaml(shape(event))}", nl=False)
+        elif self._template is not None:
+            from flota.templates import Row, TemplateError
+
+            try:
+                click.echo(self._template.render(Row(shape(event))))
+            except TemplateError as error:
+                raise BadFlag(f"invalid --format {self._form!r}: {error}") from None
+        else:
+            click.echo(line(event))
+
+    def takes(self, event: SwarmEvent) -> bool:
+        """Docker's rules: values of one filter are or-ed, filters and-ed."""
+        wanted, attributes = self._wanted, event.attributes
+        if not (wanted.equals("type", event.kind) and wanted.equals("event", event.action)):
+            return False
+        for key in ("service", "task", "node", "network", "secret", "config", "container", "daemon"):
+            if not _of(wanted.get(key), _DOCKERS_KINDS.get(key, key), event.kind, event.id, attributes):
+                return False
+        return (
+            wanted.equals("scope", "swarm")
+            and wanted.equals("stack", attributes.get("stack", ""))
+            and (
+                not wanted.get("image")
+                or any(attributes.get("image", "").startswith(one) for one in wanted.get("image"))
+            )
+        )
+
+
+def _of(values: list[str], key: str, kind: str, id: str, attributes: Mapping[str, str]) -> bool:
+    """Whether an event belongs to the object in the filter `key`: its own, or those of a service's or node's tasks."""
+    if not values:
+        return True
+    if kind == key:
+        names, whole = [attributes.get("name", "")], id
+    elif kind == "task" and key in ("service", "node"):
+        names, whole = [attributes.get(key, "")], attributes.get(f"{key}.id", "")
+    else:
+        return False
+    return any(value in names or (value and whole.startswith(value)) for value in values)
+
+
+def line(event: SwarmEvent) -> str:
+    """Docker's format: time, type and action, object (and attributes)."""
+    attributes = ", ".join(f"{key}={value}" for key, value in sorted(event.attributes.items()))
+    return f"{event.at.ToJsonString()} {event.kind} {event.action} {event.id} ({attributes})"
+
+
+def shape(event: SwarmEvent) -> dict[str, Any]:
+    """The format of Docker's API."""
+    return {
+        "Type": event.kind,
+        "Action": event.action,
+        "Actor": {"ID": event.id, "Attributes": dict(sorted(event.attributes.items()))},
+        "scope": "swarm",
+        "time": event.at.seconds,
+        "timeNano": event.at.ToNanoseconds(),
+        # Their names in templates.
+        "ID": event.id,
+        "Scope": "swarm",
+        "Time": event.at.seconds,
+        "TimeNano": event.at.ToNanoseconds(),
+    }
+
+
+async def follow(session: Session, request: EventsRequest, printer: EventPrinter, seconds: float | None) -> None:
+    """Print events for so many seconds (None: until the stream ends)."""
+    try:
+        async with asyncio.timeout(seconds):
+            await _follow(session, request, printer)
+    except TimeoutError:
+        return
+
+
+async def _follow(session: Session, request: EventsRequest, printer: EventPrinter) -> None:
+    last, told = 0, set[str]()
+    began = time.time_ns()
+
+    async def read(hear: Callable[[], None]) -> bool:
+        nonlocal last, told
+        try:
+            async for event in session.control.Events(request):
+                hear()
+                if event.version.index < last:
+                    continue
+                if event.version.index > last:
+                    last, told = event.version.index, set()
+                if event.id in told:
+                    continue
+                told.add(event.id)
+                printer.print(event)
+                request.since.FromSeconds(max(0, event.at.seconds - _OVERLAP_SECONDS))
+            return True
+        finally:
+            # Not from now: a silent manager is noticed only after some seconds.
+            if not request.HasField("since"):
+                request.since.FromNanoseconds(began)
+
+    await until_true(session, read)

@@ -1,0 +1,137 @@
+"""Waits until a drained node runs no tasks, and shows which are left and why.
+
+One Watch stream of the node's tasks and the services' new ones; Ctrl-C ends the wait, never the drain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.failures import CommandFailed
+from flota.client.reconnect import until_true
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+    from flota.v1.objects_pb2 import Node, Task
+
+# Seconds between looks at the moves of volumes.
+_POLL = 0.5
+
+
+async def wait_until_empty(session: Session, node: Node, limit: float | None) -> None:
+    """Return when no task runs on the node, and no volume is leaving. Raises CommandFailed after `limit` seconds."""
+    left: dict[str, Task] = {}
+    volumes: dict[str, str] = {}
+    try:
+        async with asyncio.timeout(limit):
+            await _with_volumes(
+                session, node, volumes, until_true(session, lambda hear: _read(session, node, left, hear))
+            )
+    except TimeoutError:
+        why = [*([await _why(session, left)] if left else ()), *volumes.values()]
+        raise CommandFailed(f"not drained within {limit:g} s: {'; '.join(why)}") from None
+    click.echo(f"Node {node.description.hostname or node.id} runs no tasks.")
+
+
+async def _with_volumes(session: Session, node: Node, shown: dict[str, str], emptying: Awaitable[None]) -> None:
+    """Wait for `emptying`, and for the volumes that leave the node; `shown` has a line for each that has not."""
+    waiting = asyncio.ensure_future(emptying)
+    try:
+        while True:
+            await asyncio.wait([waiting], timeout=_POLL)
+            was_empty = waiting.done()
+            if was_empty:
+                waiting.result()
+            lines, is_busy = await _volumes(session, node)
+            for name, line in lines.items():
+                if shown.get(name) != line:
+                    click.echo(line)
+            shown.clear()
+            shown.update(lines)
+            if was_empty and not is_busy:
+                return
+            await asyncio.sleep(_POLL if was_empty else 0)
+    finally:
+        waiting.cancel()
+
+
+async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
+    """A line for each volume that has yet to leave, and whether any of them can."""
+    import grpc
+
+    from flota.cli.volumes.moves import activity
+    from flota.v1.volume_moves import is_unfinished
+    from flota.v1.volume_transfers_pb2 import ListVolumeMovesRequest
+
+    try:
+        answer = await session.moves.ListVolumeMoves(ListVolumeMovesRequest(leaving_node_id=node.id))
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE):
+            raise
+        # An older release moves none; without a leader it is not known.
+        return {}, error.code() == grpc.StatusCode.UNAVAILABLE
+    lines, is_busy = {}, False
+    for status in answer.moves:
+        names, move = ", ".join(status.volumes), status.move
+        told = activity(status) if is_unfinished(move) or status.waits_for else f"cannot move: {move.error}"
+        lines[names] = f"volume {names}: {told}"
+        is_busy |= bool(move.target_id or status.waits_for)
+    return lines, is_busy
+
+
+async def _read(session: Session, node: Node, left: dict[str, Task], hear: Callable[[], None]) -> bool:
+    from flota.v1.control_pb2 import WatchRequest
+    from flota.v1.store_pb2 import StoreAction
+    from flota.v1.types_pb2 import TaskState
+
+    request = WatchRequest(
+        selectors=[WatchRequest.Selector(kind="task", node_ids=[node.id])], include_existing=True
+    )  # fmt: skip
+    stream = session.control.Watch(request)
+    left.clear()
+    complete = False
+    shown = -1
+    try:
+        async for message in stream:
+            hear()
+            task = message.object.task
+            if message.kind == StoreAction.KIND_UNSPECIFIED:
+                complete = True
+            elif (
+                message.kind == StoreAction.KIND_REMOVE
+                or not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
+            ):
+                left.pop(task.id, None)
+            else:
+                left[task.id] = task
+            if complete and len(left) != shown:
+                shown = len(left)
+                if left:
+                    tasks = "task" if shown == 1 else "tasks"
+                    click.echo(f"{shown} {tasks} left on {node.description.hostname or node.id}")
+            if complete and not left:
+                return True
+        return False
+    finally:
+        stream.cancel()
+
+
+async def _why(session: Session, left: dict[str, Task]) -> str:
+    """The remaining tasks, and why their replacements are not ready."""
+    from flota.client.summaries import display_name
+    from flota.v1.control_pb2 import ListFilters, ListTasksRequest
+    from flota.v1.types_pb2 import TaskState
+
+    ids = {task.service_id for task in left.values()}
+    answer = await session.control.ListTasks(ListTasksRequest(filters=ListFilters(service_ids=sorted(ids))))
+    successors = {task.replaces: task for task in answer.tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE}
+    parts = []
+    for task in left.values():
+        successor = successors.get(task.id)
+        why = successor.status.error or successor.status.message if successor is not None else ""
+        parts.append(display_name(task) + (f" ({why})" if why else ""))
+    return ", ".join(sorted(parts)) + (" is" if len(parts) == 1 else " are") + " still there"

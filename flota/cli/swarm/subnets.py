@@ -1,0 +1,122 @@
+"""The options of `swarm update` that change address pools and subnets, and the report of what they did."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from flota.cli.failures import CommandFailed
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+    from flota.cli.swarm.options import F
+    from flota.v1.control_pb2 import SubnetChange
+    from flota.v1.objects_pb2 import Cluster, Network, Task
+
+# Seconds for the allocator, and between two looks.
+_LIMIT = 30.0
+_PAUSE = 0.1
+
+
+def subnet_options(function: F) -> F:
+    """Add the options to a command."""
+    options = (
+        click.option(
+            "--default-addr-pool",
+            multiple=True,
+            metavar="SUBNET",
+            help="Address pool for networks' subnets; can be repeated, replaces those of its IP version. Networks "
+            "created without --subnet move into it; no task is stopped.",
+        ),
+        click.option(
+            "--default-addr-pool-mask-length",
+            type=click.IntRange(8, 29),
+            metavar="LENGTH",
+            help="Prefix length of IPv4 subnets that are chosen from now on.",
+        ),
+        click.option("--ingress-subnet", metavar="SUBNET", help="Move the ingress network there; no task is stopped."),
+        click.option(
+            "--renumber",
+            is_flag=True,
+            default=None,
+            help="Move networks that collide with a node's addresses or routes to free subnets; no task is stopped.",
+        ),
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
+def subnet_change(flags: Mapping[str, Any]) -> SubnetChange | None:
+    """What the options ask for; None without any."""
+    from flota.v1.control_pb2 import SubnetChange
+
+    change = SubnetChange(
+        address_pools=flags["default_addr_pool"],
+        subnet_length=flags["default_addr_pool_mask_length"],
+        ingress_subnet=flags["ingress_subnet"],
+        renumber=flags["renumber"],
+    )
+    return change if change.ByteSize() else None
+
+
+async def report_renumbering(session: Session, cluster: Cluster, before: int) -> None:
+    """Wait until the networks of a request after number `before` have moved, and say so. Raises CommandFailed."""
+    from flota.v1.control_pb2 import ListTasksRequest
+
+    if cluster.renumbering.number == before:
+        click.echo("No network has to move.")
+        return
+    moved = await _moved(session, cluster)
+    for network in moved:
+        click.echo(f"Network {network.spec.annotations.name} moved to {network.ipam[0].subnet}.")
+    tasks = (await session.control.ListTasks(ListTasksRequest())).tasks
+    if steps := sorted({replacement(task) for network in moved for task, _ in retired_addresses(network, tasks)}):
+        click.echo(
+            "Running tasks keep their former addresses, so machines with exactly those addresses stay out of reach "
+            "until the tasks are replaced. To replace them now:"
+        )
+        click.echo("\n".join(f"    {step}" for step in steps))
+
+
+async def _moved(session: Session, cluster: Cluster) -> list[Network]:
+    import asyncio
+    import time
+
+    from flota.specs.networks.subnets import awaits_renumbering
+    from flota.v1.control_pb2 import ListNetworksRequest
+
+    end = time.monotonic() + _LIMIT
+    while True:
+        networks = (await session.control.ListNetworks(ListNetworksRequest())).networks
+        waiting = [one.spec.annotations.name for one in networks if awaits_renumbering(one, cluster)]
+        if not waiting:
+            return [one for one in networks if one.id in cluster.renumbering.network_ids]
+        if time.monotonic() > end:
+            raise CommandFailed(
+                f"after {_LIMIT:g} s these networks have not moved: {', '.join(waiting)}; managers keep trying, and "
+                "the leader's log says why"
+            )
+        await asyncio.sleep(_PAUSE)
+
+
+def retired_addresses(network: Network, tasks: Iterable[Task]) -> Iterator[tuple[Task, str]]:
+    """The tasks that still have an address from before the network was renumbered, each with that address."""
+    from flota.specs.networks.subnets import overlap
+    from flota.v1.address_ranges import parsed
+    from flota.v1.task_states import is_terminal
+
+    retired = parsed(network.retired.subnets)
+    for task in tasks if retired else ():
+        given = (text for one in task.networks if one.network_id == network.id for text in one.addresses)
+        for address in (text.partition("/")[0] for text in given):
+            if not is_terminal(task) and overlap(parsed([address]), retired):
+                yield task, address
+
+
+def replacement(task: Task) -> str:
+    """The command that gives a task's program another address."""
+    name = task.service_annotations.name
+    return f"docker restart {name}" if task.attachment_of else f"flota service update --force {name}"

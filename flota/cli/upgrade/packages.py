@@ -1,0 +1,153 @@
+"""Package files on their way: from the user to nodes, and from a node to the user's computer."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+import grpc.aio
+
+from flota.base.package_files import CHUNK_SIZE, BadPackage, describe
+from flota.cli.failures import BadFlag, CommandFailed
+from flota.cli.upgrade.plan import in_order, is_manager, name_of
+from flota.client.errors import ClientError
+from flota.client.reconnect import until_answered
+from flota.client.session import Session
+from flota.v1.objects_pb2 import Node
+from flota.v1.upgrades_pb2 import (
+    CheckReleasesRequest,
+    CopyPackageRequest,
+    GetPackageRequest,
+    NodeRelease,
+    Package,
+    PackagePart,
+)
+
+# Copies pass through the leader, beside its other work.
+_MAX_COPIES = 3
+# Seconds for one transfer: 40 MB at 200 kbit/s.
+_TRANSFER_TIMEOUT = 1800.0
+
+
+@dataclass(frozen=True)
+class PackageFile:
+    """A package on this computer."""
+
+    path: Path
+    package: Package
+
+
+def read_files(paths: Iterable[Path]) -> dict[str, PackageFile]:
+    """The files of --package, by architecture. Raises BadFlag."""
+    files: dict[str, PackageFile] = {}
+    for path in paths:
+        try:
+            package = describe(path)
+        except BadPackage as error:
+            raise BadFlag(f"invalid --package {path}: {error} (make deb builds one)") from None
+        for other in files.values():
+            if other.package.version != package.version or other.package.architecture == package.architecture:
+                raise BadFlag(
+                    f"invalid --package {path} beside {other.path}: one version, and one file for each architecture"
+                )
+        files[package.architecture] = PackageFile(path, package)
+    return files
+
+
+async def distribute(
+    session: Session, files: Mapping[str, PackageFile], nodes: Sequence[Node], releases: Mapping[str, NodeRelease]
+) -> None:
+    """Have each node keep the file of its architecture. It leaves this computer once. Raises CommandFailed."""
+    slots = asyncio.Semaphore(_MAX_COPIES)
+
+    async def transfer(node: Node, file: PackageFile, source_id: str) -> Package:
+        if not source_id:
+            return await session.upgrades.PutPackage(_parts(node.id, file), timeout=_TRANSFER_TIMEOUT)
+        request = CopyPackageRequest(
+            node_id=node.id, source_id=source_id, version=file.package.version, sha256=file.package.sha256
+        )
+        return await session.upgrades.CopyPackage(request, timeout=_TRANSFER_TIMEOUT)
+
+    async def send(node: Node, file: PackageFile, source_id: str) -> None:
+        try:
+            async with slots:
+                kept = await until_answered(session, lambda: transfer(node, file, source_id))
+        except ClientError as why:
+            raise CommandFailed(f"{name_of(node)} did not get the package, no node was upgraded: {why}") from None
+        if kept != file.package:
+            raise CommandFailed(f"{name_of(node)} got another package than {file.path}; no node was upgraded")
+        click.echo(f"{name_of(node)}: has the package")
+
+    for architecture, file in files.items():
+        # The leader first: the others get their copies through it.
+        wanting = [node for node in reversed(in_order(nodes)) if releases[node.id].architecture == architecture]
+        having = [node for node in wanting if file.package in releases[node.id].packages]
+        lacking = [node for node in wanting if file.package not in releases[node.id].packages]
+        if lacking and not having:
+            having.append(lacking.pop(0))
+            await send(having[0], file, "")
+        copies = [asyncio.create_task(send(node, file, having[0].id)) for node in lacking]
+        try:
+            await asyncio.gather(*copies)
+        finally:
+            for copy in copies:
+                copy.cancel()
+            await asyncio.gather(*copies, return_exceptions=True)
+
+
+async def _parts(node_id: str, file: PackageFile) -> AsyncIterator[PackagePart]:
+    yield PackagePart(node_id=node_id, package=file.package)
+    with file.path.open("rb") as content:
+        while data := content.read(CHUNK_SIZE):
+            yield PackagePart(data=data)
+
+
+async def swarm_package(session: Session, nodes: Sequence[Node], architecture: str, folder: Path) -> PackageFile:
+    """Fetch the package of the leader's release into `folder`. Raises CommandFailed, AioRpcError.
+
+    Only managers are asked: a worker's package would run as root on the new machine, which may become a manager.
+    """
+    leader = next((node for node in nodes if node.manager_status.leader), None)
+    if leader is None:
+        raise CommandFailed("the swarm has no leader at the moment: try again")
+    [own] = await _releases(session, [leader])
+    why = own.error or ("its flota is too old to keep packages" if not own.architecture else "")
+    if why:
+        raise CommandFailed(f"the swarm has no package to give ({name_of(leader)}: {why}): give --package FILE")
+    why = "no manager has that architecture and release"
+    managers = [node for node in nodes if is_manager(node) and node.id != leader.id]
+    for group in ([leader], managers):
+        for release in await _releases(session, group):
+            if (release.running, release.architecture) == (own.running, architecture):
+                try:
+                    return await _fetch(session, release, folder / f"{architecture}.deb")
+                except grpc.aio.AioRpcError as error:
+                    why = str(error.details())
+    raise CommandFailed(
+        f"the swarm has no package of flota {own.running} for {architecture} ({why}): give --package FILE"
+    )
+
+
+async def _releases(session: Session, nodes: Sequence[Node]) -> list[NodeRelease]:
+    if not nodes:
+        return []
+    request = CheckReleasesRequest(node_ids=[node.id for node in nodes])
+    return [release async for release in session.upgrades.CheckReleases(request)]
+
+
+async def _fetch(session: Session, source: NodeRelease, path: Path) -> PackageFile:
+    package, digest = Package(), hashlib.sha256()
+    request = GetPackageRequest(node_id=source.node_id, version=source.running)
+    with path.open("wb") as file:
+        async for part in session.upgrades.GetPackage(request, timeout=_TRANSFER_TIMEOUT):
+            if part.HasField("package"):
+                package = part.package
+            file.write(part.data)
+            digest.update(part.data)
+    if digest.hexdigest() != package.sha256:
+        raise CommandFailed("the swarm's package arrived damaged: try again, or give --package FILE")
+    return PackageFile(path, package)

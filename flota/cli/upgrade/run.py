@@ -1,0 +1,151 @@
+"""Carries out a plan (upgrade/plan.py) on a real swarm, and prints its progress.
+
+The manager that this command is connected to is upgraded, too: then calls fail for a while, and the command waits. All
+modules are imported beforehand, because the upgrade replaces this command's own files on disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Protocol
+
+import click
+import grpc
+import grpc.aio
+
+from flota.cli.failures import CommandFailed
+from flota.cli.upgrade.plan import Do, Picture, Plan, name_of
+from flota.client.session import failure_of, unreachable
+from flota.v1.control_pb2 import (
+    GetClusterRequest,
+    ListNodesRequest,
+    ListServicesRequest,
+    ListServiceStatusesRequest,
+)
+from flota.v1.objects_pb2 import Node
+from flota.v1.upgrades_pb2 import BeginUpgradeRequest, CheckReleasesRequest, NodeRelease
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+# Timeout in seconds for a snapshot of the swarm; a slower one counts as a failure.
+_LOOK_LIMIT = 20.0
+_PAUSE = 1.0
+
+
+class Stopped(CommandFailed):
+    """A node has not recovered; the nodes after it are unchanged."""
+
+    def __init__(self, node: Node, why: str) -> None:
+        super().__init__(f"stopped at node {name_of(node)}: {why}")
+        self.node = node
+
+
+class Swarm(Protocol):
+    """The interface to the swarm to upgrade."""
+
+    async def look(self, node_id: str) -> Picture:
+        """A snapshot of the swarm, with the release of the given node, if any. Never fails."""
+        ...
+
+    async def begin(self, node: Node, version: str) -> str:
+        """Tell the node to install a release. Returns why it could not be reached, or nothing. Raises Stopped."""
+        ...
+
+
+class RealSwarm:
+    """The swarm that a session is connected to."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._names: dict[str, str] = {}
+        self._autolock = False
+
+    async def survey(self, offers: bool) -> Picture:
+        """A snapshot with the releases of all nodes; `offers`: also those that apt offers. Raises AioRpcError."""
+        answer = await self._session.control.GetCluster(GetClusterRequest())
+        self._autolock = answer.cluster.spec.encryption.auto_lock_managers
+        request = CheckReleasesRequest(offers=offers)
+        return await self._picture(
+            {release.node_id: release async for release in self._session.upgrades.CheckReleases(request)}
+        )
+
+    async def look(self, node_id: str) -> Picture:
+        """See Swarm."""
+        try:
+            async with asyncio.timeout(_LOOK_LIMIT):
+                releases: dict[str, NodeRelease] = {}
+                if node_id:
+                    request = CheckReleasesRequest(node_ids=[node_id])
+                    async for release in self._session.upgrades.CheckReleases(request):
+                        releases[node_id] = release
+                return await self._picture(releases)
+        except TimeoutError:
+            return Picture(trouble=f"the managers have not answered for {_LOOK_LIMIT:.0f} s")
+        except grpc.aio.AioRpcError as error:
+            is_away = error.code() == grpc.StatusCode.UNAVAILABLE and not self._session.remote
+            if is_away and unreachable(self._session.host) is not None:
+                return Picture(trouble="the daemon of this machine has not started again yet")
+            return Picture(trouble=str(failure_of(error, self._session.host)))
+
+    async def _picture(self, releases: Mapping[str, NodeRelease]) -> Picture:
+        control = self._session.control
+        nodes = await control.ListNodes(ListNodesRequest())
+        statuses = (await control.ListServiceStatuses(ListServiceStatusesRequest())).statuses
+        if any(status.service_id not in self._names for status in statuses):
+            services = (await control.ListServices(ListServicesRequest())).services
+            self._names = {service.id: service.spec.annotations.name for service in services}
+        return Picture(
+            nodes=list(nodes.nodes),
+            releases=releases,
+            services={
+                self._names.get(status.service_id, status.service_id): (status.running_tasks, status.desired_tasks)
+                for status in statuses
+            },
+            autolock=self._autolock,
+        )
+
+    async def begin(self, node: Node, version: str) -> str:
+        """See Swarm."""
+        try:
+            await self._session.upgrades.BeginUpgrade(BeginUpgradeRequest(node_id=node.id, version=version))
+        except grpc.aio.AioRpcError as error:
+            failure = failure_of(error, self._session.host)
+            if error.code() != grpc.StatusCode.UNAVAILABLE:
+                raise Stopped(node, error.details() or str(failure)) from None
+            return str(failure)
+        return ""
+
+
+async def carry_out(plan: Plan, swarm: Swarm, say: Callable[[str], None] = click.echo) -> None:
+    """Upgrade node after node. Raises Stopped at the first that does not recover in time."""
+    clock = asyncio.get_running_loop().time
+    began, said = clock(), ""
+
+    def tell(node: Node, text: str) -> None:
+        nonlocal said
+        if (line := f"{name_of(node)}: {text}") != said:
+            said = line
+            say(line)
+
+    while True:
+        step = plan.step(await swarm.look(plan.current), clock())
+        match step.do:
+            case Do.DONE:
+                return
+            case Do.STOP:
+                raise Stopped(step.node, step.why)
+            case Do.NEXT:
+                tell(step.node, f"runs {plan.target}, and all is well (after {clock() - began:.0f} s)")
+                began = clock()
+            case Do.BEGIN:
+                tell(step.node, f"gets {plan.target}")
+                if why := await swarm.begin(step.node, plan.target):
+                    plan.not_begun(why)
+                    await asyncio.sleep(_PAUSE)
+                else:
+                    plan.begun(clock())
+            case Do.WAIT:
+                tell(step.node, step.why)
+                await asyncio.sleep(_PAUSE)

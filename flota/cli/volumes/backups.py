@@ -1,0 +1,97 @@
+"""What `flota backup` and `flota volume backup` share: calls to the Backups service, and their output."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.failures import CommandFailed
+from flota.cli.output.tables import Column, print_rows
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+    from flota.v1.backups_pb2 import BackupLocation, BackUpRequest, BackupSnapshot
+
+TARGET_HELP = "Backup target (default: the planned one, or the only one)."
+from_option = click.option("--from", "target", default="", metavar="TARGET", help=TARGET_HELP)
+_SHORT_ID = 8
+_SNAPSHOT = ("ID", "Created", "Size", "Node", "Kind", "Origin")
+_STATUS = ("Volume", "Target", "Node", "Schedule", "Last", "Next", "State")
+
+
+def _row(snapshot: BackupSnapshot) -> dict[str, str]:
+    from flota.client.human import decimal_size
+
+    return {
+        "ID": snapshot.id[:_SHORT_ID],
+        "Created": f"{snapshot.time.ToDatetime():%Y-%m-%dT%H:%M:%SZ}",
+        "Size": decimal_size(snapshot.size_bytes),
+        "Node": snapshot.node,
+        "Kind": "scheduled" if snapshot.scheduled else "manual",
+        "Origin": snapshot.origin.partition(".")[0],
+        "Swarm": snapshot.cluster_id,
+    }
+
+
+def described(snapshot: BackupSnapshot) -> str:
+    """Id, time and size."""
+    return "{ID} ({Created}, {Size})".format_map(_row(snapshot))
+
+
+async def create(session: Session, request: BackUpRequest, form: str | None) -> None:
+    """Make a backup and print it. Raises CommandFailed if a step after it has failed."""
+    from flota.cli.output.objects import print_object
+
+    made, volume = await session.backups.BackUp(request), request.location.volume
+    if form:
+        print_object(_row(made.snapshot) | {"Target": made.target}, form)
+    else:
+        what = f"volume {volume}" if volume else "the swarm"
+        click.echo(f"Backup {described(made.snapshot)} of {what} written to {made.target}.")
+    if made.warning:
+        click.echo(f"flota: warning: {made.warning}", err=True)
+    if made.error:
+        raise CommandFailed(made.error)
+
+
+async def remove(session: Session, location: BackupLocation, ids: Sequence[str]) -> None:
+    """Delete backups and print their ids."""
+    from flota.v1.backups_pb2 import RemoveBackupsRequest
+
+    await session.backups.RemoveBackups(RemoveBackupsRequest(location=location, ids=ids))
+    click.echo("\n".join(ids))
+
+
+def print_snapshots(snapshots: Iterable[BackupSnapshot], form: str | None, quiet: bool) -> None:
+    """One row for each backup."""
+    columns = [Column(field, field.upper()) for field in _SNAPSHOT]
+    print_rows(columns, map(_row, snapshots), form, quiet, {"Swarm": "SWARM"})
+
+
+async def print_statuses(session: Session, target: str, node_id: str, form: str | None, quiet: bool) -> None:
+    """One row for each volume and target; `target` and `node_id` select, if given."""
+    from google.protobuf.empty_pb2 import Empty
+
+    from flota.cli.output.tasks import hostnames
+    from flota.client.human import since
+    from flota.specs.volumes.backup_status import state
+    from flota.v1.control_pb2 import ListNodesRequest
+
+    names = hostnames((await session.control.ListNodes(ListNodesRequest())).nodes)
+    rows = [
+        {
+            "Volume": one.volume or "(swarm)",
+            "Target": one.target,
+            "Node": names.get(one.only_node_id or one.node_id, one.last.node),
+            "Schedule": one.schedule,
+            "Last": since(one.last.time) if one.HasField("last") else "never",
+            "Next": f"{one.due_at.ToDatetime():%Y-%m-%dT%H:%M:%SZ}" if one.HasField("due_at") else "",
+            "State": state(one),
+            "Error": one.error or one.warning,
+        }
+        for one in (await session.backups.ListBackupStatuses(Empty())).statuses
+        if target in ("", one.target) and node_id in ("", one.only_node_id or one.node_id) and (one.volume or not quiet)
+    ]
+    print_rows([Column(field, field.upper()) for field in (*_STATUS, "Error")], rows, form, quiet, key="Volume")

@@ -1,0 +1,160 @@
+"""Sends a directory with a Dockerfile to this node's worker, which builds the image: for `image build` and stacks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from flota.client.build_context import tar_of
+from flota.client.errors import ClientError
+from flota.specs.dockerfile.parser import LARGEST, DockerfileError, parse
+from flota.specs.dockerfile.stages import IMAGE_CONTEXT, NoSuchTarget, Stages, platform_arguments
+from flota.v1.local_pb2 import BuildImageRequest
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.stacks.translation.builds import Build
+
+Options = BuildImageRequest.Options
+_ADDRESS = re.compile(r"[a-z-]+://|git@")
+
+
+def options_of(one: Build) -> Options:
+    """What the builder is told of a stack's build."""
+    return Options(
+        references=one.names,
+        arguments=one.arguments,
+        labels=one.labels,
+        target=one.target,
+        platform=one.platform,
+        pull=one.pull,
+        no_cache=one.no_cache,
+        secrets=one.secrets,
+        network=one.network,
+        contexts=one.contexts,
+        ssh_agents=one.ssh_agents,
+    )
+
+
+def is_address(context: str) -> bool:
+    """Whether a named build context is not a folder of this machine."""
+    return bool(_ADDRESS.match(context))
+
+
+async def build(
+    session: Session,
+    directory: Path,
+    dockerfile: Path | None,
+    options: Options,
+    *,
+    text: bytes | None = None,
+    on_output: Callable[[bytes], None] | None = None,
+) -> str:
+    """Build an image and return its id; build output goes to `on_output`.
+
+    `text` replaces the Dockerfile. The values of `options.contexts` may be paths of directories; an empty one of
+    `options.ssh_agents` is the agent of this shell. Raises ClientError.
+    """
+    if text is None:
+        dockerfile = dockerfile or _default_dockerfile(directory)
+        inside, text = _found(directory, dockerfile)
+    else:
+        inside, dockerfile = "", None
+    for name, agent in list(options.ssh_agents.items()):
+        options.ssh_agents[name] = _ssh_agent(session, name, agent)
+    for host, auth in _credentials(text, options, session.warn).items():
+        options.registry_auths[host] = auth
+    if inside:
+        options.dockerfile = inside
+    else:
+        options.dockerfile_text = text
+
+    local = {name: Path(value) for name, value in options.contexts.items() if not is_address(value)}
+    for name, path in local.items():
+        if not path.is_dir():
+            raise ClientError(f"cannot read the build context {name}: {path} is not a directory")
+        options.contexts[name] = ""
+
+    async def requests() -> AsyncIterator[BuildImageRequest]:
+        yield BuildImageRequest(options=options)
+        for name, path in {"": directory, **local}.items():
+            if name:
+                yield BuildImageRequest(context=name)
+            parts = tar_of(path, "") if name else tar_of(path, inside, dockerfile)
+            while (part := await asyncio.to_thread(next, parts, None)) is not None:
+                yield BuildImageRequest(data=part)
+
+    image_id = ""
+    async for message in session.agent.BuildImage(requests()):
+        if message.HasField("image"):
+            image_id = message.image.id
+        elif on_output is not None:
+            on_output(message.output)
+    return image_id
+
+
+def _ssh_agent(session: Session, name: str, given: str) -> str:
+    """The absolute path of an agent's socket. Raises ClientError."""
+    if session.elsewhere:
+        raise ClientError(f"ssh {name}: the node cannot reach an agent of this machine: use docker build --ssh")
+    path = os.path.expanduser(given) or os.environ.get("SSH_AUTH_SOCK")
+    if not path:
+        raise ClientError(f"ssh {name}: SSH_AUTH_SOCK is not set: start ssh-agent, or name its socket, {name}=SOCKET")
+    if not Path(path).is_socket():
+        raise ClientError(f"ssh {name}: {path} is not the socket of an agent (give a key to one with ssh-add)")
+    return os.path.abspath(path)
+
+
+def _default_dockerfile(directory: Path) -> Path:
+    usual, lower = directory / "Dockerfile", directory / "dockerfile"
+    return lower if not usual.exists() and lower.exists() else usual
+
+
+def _found(directory: Path, path: Path) -> tuple[str, bytes]:
+    """The Dockerfile's path in the context (empty if it is outside or behind a link), and its text.
+
+    Raises ClientError.
+    """
+    if not directory.is_dir():
+        raise ClientError(f"cannot read {directory}: it is not a directory")
+    if not path.is_file():
+        raise ClientError(f"cannot read {path}: there is no such file (--file names another one)")
+    found = os.path.relpath(path.absolute(), directory.absolute())
+    is_inside = not found.startswith("../") and path.resolve() == directory.resolve() / found
+    try:
+        with path.open("rb") as file:
+            text = file.read(LARGEST)
+    except OSError as error:
+        raise ClientError(f"cannot read {path}: {error.strerror}") from None
+    if len(text) == LARGEST:
+        raise ClientError(f"{path} is too large for a Dockerfile: less than {LARGEST:,} bytes are allowed")
+    return found if is_inside else "", text
+
+
+def _credentials(dockerfile: bytes, options: Options, warn: Callable[[str], None]) -> dict[str, str]:
+    """Credentials from `flota login` or `docker login` for the registries of the images that the Dockerfile names."""
+    from flota.client.registry_auth import credentials_for
+    from flota.v1.image_references import ImageReference
+    from flota.v1.platforms import normal_architecture
+
+    names = [
+        value.removeprefix(IMAGE_CONTEXT) for value in options.contexts.values() if value.startswith(IMAGE_CONTEXT)
+    ]
+    automatic = platform_arguments("linux", normal_architecture(os.uname().machine), "")
+    # The node says what is wrong with the file.
+    with suppress(DockerfileError, NoSuchTarget):
+        file = parse(dockerfile.decode(errors="replace"))
+        names += Stages(file, options.arguments, automatic, options.target, options.contexts).images()
+    found = {}
+    for name in names:
+        # The node refuses invalid names.
+        with suppress(ValueError):
+            host = ImageReference.parse(name).host
+            if host not in found and (auth := credentials_for(name, warn)):
+                found[host] = auth
+    return found

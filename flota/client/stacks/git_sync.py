@@ -1,0 +1,79 @@
+"""Stacks that follow a repository."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import grpc
+
+from flota.client.errors import Missing, NotConverged, Unavailable
+from flota.client.human import since
+from flota.client.reconnect import until_answered
+from flota.specs.git_sync import short, state_of
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStacksRequest
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+
+# Seconds between looks at a stack's status.
+_LOOK = 0.3
+
+
+async def followed(session: Session) -> dict[str, FollowedStack]:
+    """By name; none under a leader of a release that has none."""
+    try:
+        answer = await session.control.ListFollowedStacks(ListFollowedStacksRequest())
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+            return {}
+        raise
+    return {stack.name: stack for stack in answer.stacks}
+
+
+def shown(stack: FollowedStack | None) -> dict[str, str]:
+    """For tables: the commit that runs, the state, the last successful look, and what is wrong."""
+    if stack is None:
+        return dict.fromkeys(("Commit", "State", "Looked", "Note"), "")
+    status, (state, trouble) = stack.status, state_of(stack.status)
+    looked = since(status.looked_at) if status.HasField("looked_at") else "never"
+    return {"Commit": short(status.commit), "State": state, "Looked": looked, "Note": trouble}
+
+
+def in_one_line(stack: FollowedStack) -> str:
+    """For `service explain`."""
+    facts = shown(stack)
+    commit = f"commit {facts['Commit']}" if facts["Commit"] else "no commit yet"
+    state = ": ".join(filter(None, [facts["State"], facts["Note"]]))
+    return f"{commit} of branch {stack.spec.branch} of {stack.spec.url}; last look: {facts['Looked'].lower()}; {state}"
+
+
+def _indented(status: FollowStatus) -> list[str]:
+    lines = [] if status.error else [f"  {line}" for line in status.build_output]
+    return ["The build's last lines:", *lines] if lines else []
+
+
+async def until_looked(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
+    """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing, Unavailable."""
+    said = ""
+    while True:
+        try:
+            stack = (await until_answered(session, lambda: followed(session))).get(asked.name)
+        except Unavailable as error:
+            raise Unavailable(
+                f"the managers have accepted the request and go on with it, but do not answer now ({error}); "
+                "flota stack ls will show the outcome"
+            ) from None
+        if stack is None:
+            raise Missing(f"stack {asked.name} follows no repository any longer")
+        status = stack.status
+        state, trouble = state_of(status)
+        if status.run.id and status.run.id != said:
+            said = status.run.id
+            say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
+        if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
+            if state in ("error", "failed"):
+                raise NotConverged("\n".join([f"stack {asked.name}: {trouble}", *_indented(status)]))
+            return say(f"Stack {asked.name} runs commit {short(status.commit)}")
+        await asyncio.sleep(_LOOK)

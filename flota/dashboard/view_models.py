@@ -1,0 +1,406 @@
+"""View models of the pages, computed from the cluster's objects: pure functions, texts for users, no markup.
+
+The state of a service comes from `flota.specs.services.convergence`, as for the command line's waits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from flota.client.human import natural, seconds_of, short_image
+from flota.client.summaries import display_name, mode_words, ports_text, state_word_of, waiting_note
+from flota.specs.docker_api.values import word
+from flota.specs.schedules import FAILURES, last_result, state_word
+from flota.specs.services.convergence import Convergence
+from flota.specs.services.service_tasks import at_rest, is_asleep, is_outdated, is_scheduled
+from flota.stacks.translation.names import NAMESPACE
+from flota.v1.front_door import place_of
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_set_aside, is_terminal, is_wanted
+from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
+
+if TYPE_CHECKING:
+    from flota.dashboard.cluster import Tables
+
+# Number of colours for services (defined in assets/flota.css).
+HUES = 10
+# Seconds for which a failure is shown.
+FRESH_SECONDS = 900.0
+# Cached: looking up an enum's name takes a microsecond, and there may be 20,000 tasks.
+_PENDING, _RUNNING, _COMPLETE = (
+    TaskState.TASK_STATE_PENDING,
+    TaskState.TASK_STATE_RUNNING,
+    TaskState.TASK_STATE_COMPLETE,
+)
+_FAILED = (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED, TaskState.TASK_STATE_ORPHANED)
+_DOWN = NodeState.NODE_STATE_DOWN
+_MOVING = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One task in the view of a node or service."""
+
+    id: str
+    name: str
+    # ok, new (runs what an update brings), old (waits for its replacement), starting, unready, bad, leaving,
+    # silent (on a node that is down)
+    look: str
+    state: str
+    hue: int
+    service: str
+    node: str
+    note: str
+    # Time of its last change of state, or of its silent node's last word, in seconds since 1970.
+    since: float
+    wanted: bool
+
+
+@dataclass(frozen=True)
+class ServicePicture:
+    """One service."""
+
+    id: str
+    name: str
+    stack: str
+    mode: str
+    image: str
+    ports: str
+    done: int
+    wanted: int
+    # ok, busy, bad or off
+    tone: str
+    # Its state in a few words.
+    words: str
+    # The problem; empty when there is none.
+    trouble: str
+    updating: bool
+    # Number of updated tasks during an update.
+    updated: int
+    hue: int
+    cells: tuple[Cell, ...]
+    running: int = 0
+    # Hosts and paths of its routes.
+    routes: tuple[str, ...] = ()
+    # Whether the trouble is that of a task that failed, and not of one that waits.
+    has_crashed: bool = False
+    is_scheduled: bool = False
+
+
+@dataclass(frozen=True)
+class NodePicture:
+    """One node with what runs there."""
+
+    id: str
+    name: str
+    address: str
+    role: str
+    leader: bool
+    # ok, busy (paused, drained), bad
+    tone: str
+    words: str
+    cpu: int | None
+    memory: int | None
+    disk: int | None
+    labels: tuple[tuple[str, str], ...]
+    version: str
+    availability: str
+    cells: tuple[Cell, ...]
+    is_down: bool = False
+    # When it was last heard of, if it is down and has not left; else 0.
+    silent_since: float = 0.0
+
+    @property
+    def counts(self) -> dict[str, int]:
+        """The number of tasks for each look."""
+        counts: dict[str, int] = {}
+        for cell in self.cells:
+            counts[cell.look] = counts.get(cell.look, 0) + 1
+        return counts
+
+
+@dataclass
+class Pictures:
+    """All views, each cached until its objects change."""
+
+    _services: dict[str, tuple[object, ServicePicture]] = field(default_factory=dict)
+    _nodes: dict[str, tuple[object, NodePicture]] = field(default_factory=dict)
+    _hues: dict[str, int] = field(default_factory=dict)
+
+    def services(self, tables: Tables) -> list[ServicePicture]:
+        """By name."""
+        self._choose_hues(tables)
+        places = hash(tuple((node.id, node.status.state, node.spec.availability) for node in tables.nodes.values()))
+        down = frozenset(node.id for node in tables.nodes.values() if node.status.state == _DOWN)
+        made = {}
+        for service in tables.services.values():
+            everywhere = service.spec.WhichOneof("mode") in ("global", "global_job")
+            mark = tables.moved[service.id], places if everywhere else down
+            kept = self._services.get(service.id)
+            if kept is None or kept[0] != mark:
+                tasks = tables.of_service.get(service.id, {}).values()
+                kept = mark, picture_service(service, tasks, tables.nodes, self._hues.get(service.id, 0))
+            made[service.id] = kept
+        self._services = made
+        return sorted((each for _, each in made.values()), key=lambda each: natural(each.name))
+
+    def nodes(self, tables: Tables) -> list[NodePicture]:
+        """Managers first, then by name. Needs the services' views, for their colours."""
+        made = {}
+        cells: dict[str, list[Cell]] = {}
+        by_name = sorted((service for _, service in self._services.values()), key=lambda each: natural(each.name))
+        for service in by_name:
+            for cell in service.cells:
+                cells.setdefault(cell.node, []).append(cell)
+        for node in tables.nodes.values():
+            own = tuple(cells.get(node.id, ()))
+            mark = (tables.moved[node.id], own)
+            kept = self._nodes.get(node.id)
+            if kept is None or kept[0] != mark:
+                kept = mark, picture_node(node, own)
+            made[node.id] = kept
+        self._nodes = made
+        return sorted(
+            (each for _, each in made.values()), key=lambda each: (each.role != "manager", natural(each.name))
+        )
+
+    def _choose_hues(self, tables: Tables) -> None:
+        """Give each service a lasting colour.
+
+        A new one gets one of the least used, chosen by its name, so that dashboards agree where possible.
+        """
+        for gone in self._hues.keys() - tables.services.keys():
+            del self._hues[gone]
+        used = [0] * HUES
+        for hue in self._hues.values():
+            used[hue] += 1
+        for service in sorted(tables.services.values(), key=lambda each: (seconds_of(each.meta.created_at), each.id)):
+            if service.id not in self._hues:
+                first = hashlib.sha256(service.spec.annotations.name.encode()).digest()[0]
+                order = [(first + step) % HUES for step in range(HUES)]
+                hue = min(order, key=lambda each: used[each])
+                self._hues[service.id] = hue
+                used[hue] += 1
+
+
+def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node], hue: int) -> ServicePicture:
+    """The view of a service."""
+    tasks = list(tasks)
+    # Requested and automatic rollbacks have the same state; the update's message distinguishes them.
+    convergence = Convergence(service, rollback_wanted=True, nodes=nodes)
+    for task in tasks:
+        convergence.observe_task(task)
+    progress = convergence.progress(lines=False)
+    updating = service.update_status.state in _MOVING
+    rests = {} if convergence.is_job else {task.id: task for task in at_rest(service, tasks).values()}
+    cells = tuple(
+        _cell(service, task, nodes, hue, updating, task.id in rests)
+        for task in sorted(tasks, key=lambda each: natural(display_name(each)))
+        if task.id in rests or not is_terminal(task)
+    )
+    running = sum(cell.look in ("ok", "new", "old", "unready") and cell.wanted for cell in cells)
+    spec = service.spec
+    silent = next((f"node {_name(nodes, cell.node)} is silent" for cell in cells if cell.look == "silent"), "")
+    trouble = _trouble(service, tasks, progress.failure) or silent
+    is_waiting = bool(service.waits_for) or any(cell.look == "waiting" and cell.note for cell in cells)
+    if spec.stopped:
+        tone, words = "off", "Stopped"
+    elif is_asleep(service):
+        tone, words = "off", "Asleep"
+    elif is_scheduled(service):
+        tone, words, trouble = _schedule_state(service, trouble)
+    elif updating:
+        rolling = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
+        tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {progress.done} of {progress.wanted}"
+    elif convergence.is_job:
+        whole = progress.wanted and progress.done >= progress.wanted
+        tone, words = ("ok", "Done") if whole else ("busy", f"{progress.done} of {progress.wanted} done")
+    elif service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED):
+        tone, words = "bad", "Update paused"
+    elif running < progress.wanted:
+        tone = "bad" if trouble else "busy"
+        words = f"{running} of {progress.wanted} running"
+    else:
+        tone, words = "ok", "Running" if progress.wanted else "Nothing to run"
+    return ServicePicture(
+        id=service.id,
+        name=spec.annotations.name,
+        stack=spec.annotations.labels.get(NAMESPACE, ""),
+        mode=mode_words(service),
+        image=short_image(spec.task.container.image),
+        ports=ports_text(service.endpoint.ports),
+        done=progress.done if convergence.is_job else running,
+        wanted=progress.wanted,
+        tone=tone,
+        words=words,
+        trouble=trouble if tone in ("bad", "busy") else "",
+        updating=updating,
+        updated=progress.done,
+        hue=hue,
+        cells=cells,
+        running=running,
+        routes=tuple(dict.fromkeys(place_of(route) for route in spec.routes if not route.auth_only)),
+        has_crashed=not is_waiting and any(task.status.state in _FAILED[:2] for task in tasks),
+        is_scheduled=is_scheduled(service),
+    )
+
+
+def _schedule_state(service: Service, trouble: str) -> tuple[str, str, str]:
+    """Tone, words and trouble of a scheduled job."""
+    status = service.schedule_status
+    last = last_result(status)
+    if last is not None and last.state in FAILURES:
+        return "bad", f"Last run {state_word(last)}", last.message
+    return "ok", "Running" if status.HasField("active") else "Scheduled", trouble
+
+
+def _trouble(service: Service, tasks: list[Task], failure: str) -> str:
+    """The newest reason why a task does not run as it should."""
+    if failure:
+        return failure
+    if service.waits_for:
+        return f"waits for {service.waits_for}"
+    if service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED):
+        return service.update_status.message
+    waiting = [task for task in tasks if is_wanted(task) and task.status.state <= _PENDING]
+    said = [task.status.error for task in waiting if task.status.error]
+    if said:
+        return said[-1]
+    failed = [
+        task
+        for task in tasks
+        if task.status.state in _FAILED and time.time() - seconds_of(task.status.timestamp) < FRESH_SECONDS
+    ]
+    newest = max(failed, key=lambda task: seconds_of(task.status.timestamp), default=None)
+    return (newest.status.error or newest.status.message) if newest is not None else ""
+
+
+def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, updating: bool, rests: bool) -> Cell:
+    state = task.status.state
+    if state in _FAILED:
+        look = "bad"
+    elif rests:
+        look = "done"
+    elif (
+        (_is_to_run(task) or is_set_aside(task)) and task.node_id in nodes and nodes[task.node_id].status.state == _DOWN
+    ):
+        look = "silent"
+    elif not _is_to_run(task):
+        look = "leaving"
+    elif state < _RUNNING:
+        look = "waiting" if not task.node_id else "starting"
+    elif task.status.unready or task.status.container.unhealthy:
+        look = "unready"
+    elif updating:
+        look = "old" if is_outdated(service, task, nodes.get(task.node_id)) else "new"
+    else:
+        look = "ok"
+    return Cell(
+        id=task.id,
+        name=display_name(task) if task.slot else f"{task.service_annotations.name}@{_name(nodes, task.node_id)}",
+        look=look,
+        state={"unready": "not ready", "silent": "node is silent"}.get(look) or state_word_of(task),
+        hue=hue,
+        service=service.spec.annotations.name,
+        node=task.node_id,
+        note=task.status.error or (waiting_note(task) if look in ("starting", "waiting") else ""),
+        since=seconds_of(nodes[task.node_id].status.silent_since if look == "silent" else task.status.timestamp),
+        wanted=_is_to_run(task),
+    )
+
+
+def _is_to_run(task: Task) -> bool:
+    """Tasks of jobs have the desired state COMPLETE from the start."""
+    return task.desired_state <= _COMPLETE
+
+
+def _name(nodes: Mapping[str, Node], node_id: str) -> str:
+    node = nodes.get(node_id)
+    return (node.description.hostname if node is not None else "") or node_id[:12]
+
+
+def picture_node(node: Node, cells: tuple[Cell, ...]) -> NodePicture:
+    """The view of a node."""
+    state, usage = node.status.state, node.usage
+    availability = word(NodeAvailability.Name(node.spec.availability), "NODE_AVAILABILITY_")
+    pressures = [word(NodePressure.Name(each), "NODE_PRESSURE_") for each in node.description.pressures]
+    unreachable = node.HasField("manager_status") and node.manager_status.reachability == 1
+    if state == NodeState.NODE_STATE_DOWN:
+        tone, words = "bad", "Down"
+    elif state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by"):
+        tone, words = "busy", "Daemon stopped; containers run on"
+    elif state != NodeState.NODE_STATE_READY:
+        tone, words = "busy", "Not heard of" if state == NodeState.NODE_STATE_UNKNOWN else "Connection lost"
+    elif unreachable:
+        tone, words = "bad", node.manager_status.trouble or "Manager cannot be reached"
+    elif pressures:
+        tone, words = "bad", f"Low on {' and '.join(pressures)}"
+    elif availability != "active":
+        tone, words = "busy", "Drained" if availability == "drain" and not cells else availability.capitalize()
+    else:
+        tone, words = "ok", "Ready"
+    there = usage.memory_total > 0 and state == NodeState.NODE_STATE_READY
+    return NodePicture(
+        id=node.id,
+        name=node.description.hostname or node.id[:12],
+        address=node.status.address,
+        role=word(NodeRole.Name(node.role), "NODE_ROLE_"),
+        leader=node.manager_status.leader,
+        tone=tone,
+        words=words,
+        cpu=round(100 * usage.cpu) if there else None,
+        memory=_share(usage.memory_available, usage.memory_total) if there else None,
+        disk=_share(usage.disk_available, usage.disk_total) if there else None,
+        labels=tuple(sorted(node.spec.annotations.labels.items())),
+        version=node.description.engine.version,
+        availability=availability,
+        cells=cells,
+        is_down=state == _DOWN,
+        silent_since=seconds_of(node.status.silent_since) if state == _DOWN else 0.0,
+    )
+
+
+def _share(free: int, total: int) -> int | None:
+    return round(100 * (1 - free / total)) if total else None
+
+
+@dataclass(frozen=True)
+class Summary:
+    """The cluster's health, and its problems."""
+
+    tone: str
+    title: str
+    text: str
+    services: tuple[ServicePicture, ...]
+    nodes: tuple[NodePicture, ...]
+
+
+def summarize(services: list[ServicePicture], nodes: list[NodePicture], others: Iterable[str] = ()) -> Summary:
+    """Summarize whether the user must act. `others` has the kind of each further thing in trouble."""
+    bad_services = tuple(each for each in services if each.tone == "bad")
+    bad_nodes = tuple(each for each in nodes if each.tone == "bad")
+    running = sum(cell.look in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
+    text = f"{_count(running, 'task')} of {_count(len(services), 'service')} on {_count(len(nodes), 'node')}"
+    busy = [each for each in services if each.tone == "busy"]
+    if kinds := Counter(["service"] * len(bad_services) + ["node"] * len(bad_nodes) + list(others)):
+        *first, last = (_count(number, kind) for kind, number in kinds.items())
+        what = f"{', '.join(first)} and {last}" if first else last
+        return Summary(
+            "bad", f"{what} need{'s' if kinds.total() == 1 else ''} attention", text, bad_services, bad_nodes
+        )
+    if busy:
+        names = busy[0].name if len(busy) == 1 else f"{len(busy)} services"
+        verb = "updating" if all(each.updating for each in busy) else "on the way"
+        return Summary("busy", f"{names} {'is' if len(busy) == 1 else 'are'} {verb}", text, (), ())
+    if not services:
+        return Summary("ok", "Ready for its first service", text, (), ())
+    return Summary("ok", "Everything runs", text, (), ())
+
+
+def _count(number: int, thing: str) -> str:
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"

@@ -1,0 +1,1 @@
+"""Rules for subnets and tunnels that managers and clients share."""

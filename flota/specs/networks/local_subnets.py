@@ -1,0 +1,63 @@
+"""The subnets for `bridge` and other networks of one node. Pure.
+
+Every node may use the same ones: they never leave the node untranslated. They only must not hide a machine.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from itertools import islice
+
+from flota.specs.networks.subnets import Pools
+from flota.v1.objects_pb2 import Cluster
+
+# Docker's own: a /16 each, the first for the predefined network.
+DOCKER = [IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
+DOCKER += list(IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
+# For machines with routes to all of those: the end of 10.0.0.0/8, which swarms use last, and of RFC 6598's range.
+_SPARE = [one for text in ("10.255.0.0/16", "100.127.0.0/16") for one in IPv4Network(text).subnets(new_prefix=20)]
+_MOST_OF_POOLS = 64
+
+# The first and last address of a range, as numbers.
+Span = tuple[int, int]
+
+
+@dataclass(frozen=True)
+class Source:
+    """Where the subnets come from: the pools that a user has named, or else Docker's ranges."""
+
+    pools: Pools | None = None
+
+    @classmethod
+    def of(cls, cluster: Cluster | None) -> "Source":
+        """The swarm's."""
+        return cls(Pools.of(cluster) if cluster is not None and cluster.has_named_pools else None)
+
+    def span(self, taken: IPv4Network) -> Span:
+        """The range, widened to whole subnets: neighbours then have the same one."""
+        rest = (1 << 32 - (self.pools.length if self.pools else DOCKER[-1].prefixlen)) - 1
+        return int(taken.network_address) & ~rest, int(taken.broadcast_address) | rest
+
+    def clear_of(self, taken: Iterable[Span]) -> list[IPv4Network]:
+        """The subnets that overlap nothing of `taken`, the best first."""
+        spans = sorted(taken, key=lambda one: -one[1])
+        if self.pools is not None:
+            return list(islice(_from_the_end(self.pools, spans), _MOST_OF_POOLS))
+        clear = (one for one in (*DOCKER, *_SPARE) if not _overlaps(self.span(one), spans))
+        # The spare ones only stand in for those that collide.
+        return list(islice(clear, len(DOCKER)))
+
+
+def _overlaps(span: Span, others: list[Span]) -> bool:
+    return any(first <= span[1] and last >= span[0] for first, last in others)
+
+
+def _from_the_end(pools: Pools, taken: list[Span]) -> Iterator[IPv4Network]:
+    """The swarm's networks come from the beginning. `taken` are whole subnets, sorted by their ends, highest first."""
+    size = 1 << 32 - pools.length
+    for pool in reversed(pools.of_version(4)):
+        bottom, end = int(pool[0]), int(pool[-1]) + 1
+        for first, last in (*taken, (bottom - 1, bottom - 1)):
+            for start in range(end - size, max(last, bottom - 1), -size):
+                yield IPv4Network((start, pools.length))
+            end = min(end, first)

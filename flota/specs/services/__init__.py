@@ -1,0 +1,1 @@
+"""Pure functions that compare a service with its tasks, shared by managers, workers and clients."""

@@ -1,0 +1,1 @@
+"""Rules and syntax for volumes: writers, copies and backups."""

@@ -1,0 +1,65 @@
+"""Rules of backup plans."""
+
+from __future__ import annotations
+
+from posixpath import normpath
+
+from flota.specs.errors import SpecError, within
+from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
+from flota.specs.volumes.writers import lasting_volumes
+from flota.v1.specs_pb2 import BackupPlan, ServiceSpec
+from flota.v1.types_pb2 import Mount
+
+_MAX_PLANS = 32
+_MAX_COMMAND = 8192
+_MIN_PAUSE, _MAX_PAUSE = NANO // 100, 600 * NANO
+
+
+def mount_of(plan: BackupPlan, spec: ServiceSpec) -> Mount | None:
+    """The mount of the volume that the plan backs up."""
+    mounts = lasting_volumes(spec.task.container.mounts)
+    if plan.path:
+        mounts = [mount for mount in mounts if normpath(mount.target) == normpath(plan.path)]
+    return mounts[0] if len(mounts) == 1 else None
+
+
+def check_backups(spec: ServiceSpec) -> None:
+    """Each plan names a volume of the service and a target, and no pair of them twice. Raises SpecError."""
+    if len(spec.backups) > _MAX_PLANS:
+        raise SpecError.of("backups", "number of backups", len(spec.backups), f"at most {_MAX_PLANS} are allowed")
+    seen = set()
+    for index, plan in enumerate(spec.backups):
+        with within("backups", index):
+            if not plan.to:
+                raise SpecError("", "a backup needs to=TARGET; `flota backup target ls` shows the targets")
+            if (mount := mount_of(plan, spec)) is None:
+                paths = ", ".join(one.target for one in lasting_volumes(spec.task.container.mounts))
+                allowed = f"named volumes are mounted at {paths}" if paths else "the service has no named volume"
+                raise SpecError.of("path" if plan.path else "", "path of a backup", plan.path, allowed)
+            if (mount.source, plan.to) in seen:
+                raise SpecError.of("to", "target of a backup", plan.to, f"{mount.source} is backed up there already")
+            seen.add((mount.source, plan.to))
+            check_plan(plan)
+
+
+def check_plan(plan: BackupPlan) -> None:
+    """The rules that need no service. Raises SpecError."""
+    if plan.schedule:
+        # Workers import the rules, and need no time zones.
+        from flota.specs.cron import check_cron
+
+        check_cron(plan.schedule, plan.time_zone, "schedule")
+    else:
+        for field, value in plan.ListFields():
+            if field.name == "time_zone" or field.name.startswith("keep_"):
+                name = f"{field.name.replace('_', '-')} of a backup"
+                raise SpecError.of(field.name, name, value, "it applies to a schedule, and there is none")
+    for name, command in (("before", plan.before), ("after", plan.after)):
+        if len(command) > _MAX_COMMAND or "\0" in command:
+            allowed = f"at most {_MAX_COMMAND} characters, and no NUL"
+            raise SpecError.of(name, f"command {name} a backup", command[:40], allowed)
+    if plan.HasField("pause"):
+        pause = nanoseconds_of(plan.pause)
+        if plan.live or not _MIN_PAUSE <= pause <= _MAX_PAUSE:
+            allowed = "a live backup pauses nothing" if plan.live else "10ms to 10m are allowed"
+            raise SpecError.of("pause", "pause of a backup", format_duration(pause), allowed)

@@ -1,0 +1,72 @@
+"""Which volumes of a service have one writer, and what that writer does without its data (docs/volumes.md). Pure."""
+
+from collections.abc import Iterable, Mapping
+
+from flota.specs.services.replicas import most_replicas
+from flota.specs.volumes.copies import is_copied, is_leased
+from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
+from flota.v1.types_pb2 import Mount, OnLoss, UpdateConfig
+
+STOPS_FIRST = "stops first despite start-first, as its volume has one writer"
+# Templates that give each node, or each task, a volume of its own.
+_NOT_LASTING = (".Node.", ".Task.ID", ".Task.Name")
+
+
+def lasting_volumes(spec_mounts: Iterable[Mount]) -> list[Mount]:
+    """The mounts of volumes that a task's successor finds under the same name."""
+    return [
+        mount
+        for mount in spec_mounts
+        if mount.type == Mount.TYPE_VOLUME
+        and mount.source
+        and mount.volume_driver.options.get("type") != "tmpfs"
+        and not ("{{" in mount.source and any(field in mount.source for field in _NOT_LASTING))
+    ]
+
+
+def may_be_local(options: Mapping[str, str]) -> bool:
+    """A bind or a disk: whether other nodes see the same data under that path cannot be told."""
+    device = options.get("device", "")
+    return device.startswith(("/", "UUID=", "LABEL=")) and not device.startswith("//")
+
+
+def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
+    """Whether one task of the service at a time writes to this lasting volume: it has one slot, or a name for each."""
+    if mount.read_only or spec.HasField("global") or spec.HasField("global_job"):
+        return False
+    if "{{" in mount.source and ".Task.Slot" in mount.source:
+        return True
+    if spec.HasField("replicated_job"):
+        job = spec.replicated_job
+        return max(job.total_completions, job.max_concurrent) <= 1
+    return most_replicas(spec) <= 1
+
+
+def written_alone(spec: ServiceSpec) -> list[Mount]:
+    """The mounts of volumes, local or on shared storage, of which a task of the service is the only writer."""
+    return [mount for mount in lasting_volumes(spec.task.container.mounts) if is_only_writer(spec, mount)]
+
+
+def starts_first(spec: ServiceSpec, config: UpdateConfig) -> bool:
+    """Whether a new task starts before the old one stops: never beside the only writer of a volume."""
+    return config.order == UpdateConfig.ORDER_START_FIRST and not written_alone(spec)
+
+
+def is_made_to_stop_first(spec: ServiceSpec) -> bool:
+    """Whether updates ask for start-first, and do not get it."""
+    return spec.update.order == UpdateConfig.ORDER_START_FIRST and not starts_first(spec, spec.update)
+
+
+def on_loss(mount: Mount, swarm: ClusterSpec | None) -> "OnLoss.ValueType":
+    """The rule for this mount. Unspecified only in a swarm of an earlier release whose admin has not chosen."""
+    if mount.volume_on_loss:
+        return mount.volume_on_loss
+    if mount.volume_node_affinity or is_copied(mount) or is_leased(mount):
+        return OnLoss.ON_LOSS_WAIT
+    return swarm.volume_on_loss if swarm is not None else OnLoss.ON_LOSS_UNSPECIFIED
+
+
+def awaited_volume(spec: ServiceSpec, swarm: ClusterSpec | None) -> Mount | None:
+    """A volume for whose sake no task of the service gets a successor elsewhere while it may still run."""
+    waiting = (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
+    return next((mount for mount in written_alone(spec) if on_loss(mount, swarm) in waiting), None)

@@ -1,0 +1,94 @@
+"""The calls about stacks that follow a repository. The work is in controllers/git_sync/."""
+
+import copy
+import hashlib
+import hmac
+from typing import Any
+
+from flota.base.git import GitError
+from flota.manager.clock import timestamp
+from flota.manager.control.base import ControlBase
+from flota.manager.controllers.git_sync.loop import FollowedStacks
+from flota.manager.controllers.stacks.planning import check_name
+from flota.manager.operations import git_sync
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import InvalidArgument, NotFound, Unsupported
+from flota.specs.errors import SpecError
+from flota.specs.rules.git_sync import check_follow
+from flota.v1 import following_pb2 as api
+
+
+class Following(ControlBase):
+    """The assembly sets `followed`."""
+
+    followed: FollowedStacks | None = None
+
+    async def FollowStack(self, request: api.FollowStackRequest, context: Any) -> api.FollowStackResponse:
+        """Raises InvalidArgument (also for a branch that cannot be read), NotFound (a secret), PermissionDenied."""
+        name, spec = request.name, copy.deepcopy(request.spec)
+        check_name(name)
+        try:
+            check_follow(spec)
+        except SpecError as error:
+            raise InvalidArgument(str(error)) from None
+        if self.followed is None:
+            raise Unsupported("this manager cannot ask repositories")
+        with self._operations.begin(current_caller()) as op:
+            tx = await op.trial()
+            await op.attempt(tx, lambda tx: git_sync.check_may_follow(tx, op, name, spec))
+            if (stored := tx.followed_stacks.by_name(name)) is not None and stored.spec.url == spec.url:
+                spec.known_hosts = spec.known_hosts or stored.spec.known_hosts
+            try:
+                credentials = git_sync.secret_data(tx, op, spec.git_secret)
+                _, spec.known_hosts = await self.followed.repositories.head(spec, credentials)
+            except (GitError, OSError) as error:
+                raise InvalidArgument.of("repository", spec.url, f"the leader cannot read it: {error}") from None
+            stack = await op.commit(lambda tx: git_sync.follow(tx, op, name, spec))
+        return api.FollowStackResponse(stack=self._shown(stack))
+
+    async def UnfollowStack(self, request: api.UnfollowStackRequest, context: Any) -> api.UnfollowStackResponse:
+        """Raises NotFound, PermissionDenied."""
+        await self._operate(lambda tx, op: git_sync.unfollow(tx, op, request.name))
+        return api.UnfollowStackResponse()
+
+    async def SyncStack(self, request: api.SyncStackRequest, context: Any) -> api.SyncStackResponse:
+        """Raises NotFound, PermissionDenied."""
+        stack = await self._operate(lambda tx, op: git_sync.sync(tx, op, request.name))
+        return api.SyncStackResponse(stack=self._shown(stack))
+
+    async def ListFollowedStacks(
+        self, request: api.ListFollowedStacksRequest, context: Any
+    ) -> api.ListFollowedStacksResponse:
+        """All of them."""
+        return api.ListFollowedStacksResponse(stacks=map(self._shown, (await self._fresh()).followed_stacks))
+
+    async def StackWebhook(self, request: api.StackWebhookRequest, context: Any) -> api.StackWebhookResponse:
+        """Raises NotFound."""
+        stack = self._store.followed_stacks.by_name(request.name)
+        secret = self._store.secrets.by_name(stack.spec.webhook_secret) if stack is not None else None
+        if (
+            stack is None
+            or secret is None
+            or self.followed is None
+            or not _is_signed(request, secret.spec.data.strip())
+        ):
+            raise NotFound("no such webhook, or a wrong signature")
+        self.followed.look_soon(stack)
+        return api.StackWebhookResponse()
+
+    def _shown(self, stack: api.FollowedStack) -> api.FollowedStack:
+        shown = copy.deepcopy(stack)
+        shown.owner.serial = ""
+        # The digest of a build's inputs covers its secrets.
+        shown.status.ClearField("built")
+        if shown.status.HasField("run"):
+            shown.status.run.ClearField("built")
+        if self.followed is not None and (at := self.followed.looked_at(stack)):
+            shown.status.looked_at.CopyFrom(timestamp(at))
+        return shown
+
+
+def _is_signed(request: api.StackWebhookRequest, key: bytes) -> bool:
+    expected = hmac.new(key, request.body, hashlib.sha256).hexdigest()
+    is_signed = hmac.compare_digest(request.signature.lower().encode(), expected.encode())
+    return bool(key) and (is_signed or hmac.compare_digest(request.token.encode(), key))

@@ -1,4 +1,0 @@
-"""Stacks that follow a git repository, and services that follow an image's tag (docs/git.md).
-
-decisions.py is pure; follower.py acts for one stack, with repository.py; loop.py keeps a follower for each.
-"""

@@ -1,0 +1,270 @@
+"""Acts for one followed stack: looks at its branch, deploys a new commit, rolls a failed one back, notices drift.
+
+A deploy is stored as decided before its run is accepted, so a new leader finds the run, or knows that there is none.
+"""
+
+import asyncio
+import copy
+from collections.abc import Callable
+from contextlib import suppress
+
+import structlog
+
+from flota.base.git import GitError
+from flota.manager.access.owners import caller_of
+from flota.manager.access.permissions import check_stack, is_admin
+from flota.manager.clock import seconds, timestamp
+from flota.manager.controllers.git_sync import decisions
+from flota.manager.controllers.git_sync.decisions import Step
+from flota.manager.controllers.git_sync.repository import Repositories
+from flota.manager.controllers.stacks import history, lock
+from flota.manager.controllers.stacks.accepting import Submission
+from flota.manager.controllers.stacks.planning import make_plan
+from flota.manager.operations import Operation, Operations
+from flota.manager.operations.git_sync import secret_data
+from flota.manager.operations.registries import is_allowed
+from flota.manager.store import StoreError, Transaction
+from flota.rpc.errors import DeadlineExceeded, FlotaError, NotFound, OutOfSequence, ResourceExhausted, Unavailable
+from flota.specs.git_sync import short
+from flota.v1.following_pb2 import FollowedStack, FollowStatus, ReadCommitRequest
+from flota.v1.ids import new_id
+from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
+
+_log = structlog.get_logger("following")
+# Seconds: without progress until a deploy has failed; between writes of the last look's time; before a retry.
+_STALL, _STORE_LOOKS, _RETRY = 900, 600.0, 2.0
+# So many passing errors in a row are shown, and lead to longer waits.
+_PATIENCE, _LONGEST_RETRY = 3, 300.0
+_PASSING = (Unavailable, OutOfSequence, DeadlineExceeded, ResourceExhausted, StoreError)
+
+
+class _Superseded(Exception):
+    """A user has changed what the stack follows, or ended that."""
+
+
+class Follower:
+    """`run` it, and `wake` it when its stack or one of that's runs has changed."""
+
+    def __init__(
+        self, operations: Operations, repositories: Repositories, followers: lock.Followers, id: str, first: float
+    ) -> None:
+        """`first` is when to look first (wall seconds)."""
+        self._operations, self._store, self._clock = operations, operations.store, operations.clock
+        self._repositories, self._followers, self._id = repositories, followers, id
+        self._woken = asyncio.Event()
+        self._due, self._errors, self._hindered = first, 0, 0
+        # When the repository last answered this leader.
+        self.looked_at = 0.0
+
+    def wake(self, look_within: float | None = None) -> None:
+        """Decide anew; and look at the repository in so many seconds at the latest."""
+        if look_within is not None:
+            self._due = min(self._due, self._clock.now() + look_within)
+        self._woken.set()
+
+    async def run(self) -> None:
+        """Returns when the stack follows nothing any longer."""
+        while (stack := self._store.followed_stacks.get(self._id)) is not None:
+            self._woken.clear()
+            try:
+                await self._step(stack)
+            except _Superseded:
+                continue
+            except _PASSING as error:
+                _log.info("a followed stack has to wait", stack=stack.name, reason=str(error))
+                await self._wait_after(stack, str(error)[:1000])
+
+    async def _wait_after(self, stack: FollowedStack, error: str) -> None:
+        """What does not pass, such as a silent registry of signatures, must not make it fetch every few seconds."""
+        self._hindered += 1
+        if self._hindered >= _PATIENCE:
+            with suppress(_Superseded, *_PASSING):
+                await self._write(stack, lambda status: self._looked(status, stack.status.asked, error))
+        await asyncio.sleep(min(_RETRY * 2.0 ** min(max(self._hindered - _PATIENCE, 0), 10), _LONGEST_RETRY))
+
+    async def _step(self, stack: FollowedStack) -> None:
+        run = self._store.stack_runs.get(stack.status.run.id)
+        match decisions.decide(stack.status, run, self._due <= self._clock.now()):
+            case Step.LOOK:
+                await self._look(stack)
+            case Step.ROLL_BACK:
+                await self._roll_back(stack)
+            case Step.CONCLUDE:
+                await self._conclude(stack)
+            case Step.WAIT:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if run is not None else self._due - self._clock.now()):
+                        await self._woken.wait()
+
+    async def _look(self, stack: FollowedStack) -> None:
+        # A webhook that comes meanwhile makes it earlier.
+        self._due, error = self._clock.now() + decisions.pause(stack.spec, 0), ""
+        try:
+            with self._operations.begin(caller_of(stack.owner)) as op:
+                check_stack(op.caller_in(self._store.trial()), stack.name)
+                credentials = secret_data(self._store.trial(), op, stack.spec.git_secret)
+                head, _ = await self._repositories.head(stack.spec, credentials)
+                self.looked_at = self._clock.now()
+                if decisions.is_to_deploy(stack.status, head):
+                    await self._deploy(stack, op, credentials)
+                elif stack.status.commit:
+                    await self._check_drift(stack, op)
+        except _PASSING:
+            self.wake(0)
+            raise
+        except (GitError, OSError, FlotaError) as failure:
+            error = str(failure)[:1000]
+        self._errors, self._hindered = self._errors + 1 if error else 0, 0
+        if error:
+            self._due = self._clock.now() + decisions.pause(stack.spec, self._errors)
+        await self._write(stack, lambda status: self._looked(status, stack.status.asked, error))
+
+    def _looked(self, status: FollowStatus, asked: int, error: str) -> FollowStatus:
+        changed = copy.deepcopy(status)
+        changed.answered, changed.error = asked, error
+        if self.looked_at and (changed != status or self.looked_at - seconds(status.looked_at) > _STORE_LOOKS):
+            changed.looked_at.CopyFrom(timestamp(self.looked_at))
+        return changed
+
+    async def _deploy(self, stack: FollowedStack, op: Operation, credentials: bytes) -> None:
+        tx, spec = self._store.trial(), stack.spec
+        request = ReadCommitRequest(name=stack.name, spec=spec, git_credentials=credentials, built=stack.status.built)
+        request.age_identities = secret_data(tx, op, spec.age_secret)
+        request.registry_logins = secret_data(tx, op, spec.registry_secret)
+        request.is_admin = is_admin(op.caller_in(tx))
+        read = await self._repositories.read(request)
+        if read.may_pass:
+            raise GitError(read.error)
+        if read.error:
+            await self._write(
+                stack, lambda status: decisions.failed(status, read.commit, read.error, read.build_output)
+            )
+            return
+        await self._resolve(read.stack, op)
+        before = decisions.good_revision(history.revisions(self._store, stack.name))
+        run = FollowStatus.Run(id=op.new_id(), commit=read.commit, revision=before, built=read.built)
+        run.kept.extend(one.spec.annotations.name for one in self._store.services.by("stack", stack.name))
+        await self._write(stack, lambda status: _with_run(status, run, outdated=False))
+        given = DeployInput(spec=read.stack, prune=spec.prune)
+        try:
+            await self._submit(stack, op, run, given, f"commit {short(read.commit)} of {spec.branch}")
+        except _PASSING:
+            raise
+        except FlotaError as error:
+            refusal = str(error)
+            await self._write(stack, lambda status: decisions.failed(status, read.commit, refusal))
+
+    async def _resolve(self, stack: StackSpec, op: Operation) -> None:
+        """Only images whose names have changed. One that is not pushed yet is waited for. Raises GitError."""
+        new = []
+        for spec in stack.services:
+            stored = self._store.services.by_name(spec.annotations.name)
+            if stored is not None and decisions.keeps_digest(spec.task.container.image, stored.spec):
+                spec.task.container.image = stored.spec.task.container.image
+            elif stored is None or stored.spec.task.container.image != spec.task.container.image:
+                new.append(spec)
+        await op.pin_images(new)
+        for image in (one.task.container.image for one in new):
+            if "@" not in image and is_allowed(self._store.trial(), image):
+                login = next(one.task.container.registry_auth for one in new if one.task.container.image == image)
+                try:
+                    await self._operations.resolve_image(image, login)
+                except FlotaError as error:
+                    raise GitError(f"the newest commit waits for image {image}: {error}") from None
+
+    async def _submit(
+        self, stack: FollowedStack, op: Operation, run: FollowStatus.Run, given: DeployInput, source: str
+    ) -> None:
+        options = RunOptions(client="git")
+        options.stall_timeout.seconds = _STALL
+        call = "ApplyStack" if given.HasField("spec") else "RollbackStack"
+        submission = Submission(self._store, op, self._followers, call, stack.name, run.id, options, stack.id, run.kept)
+        while True:
+            try:
+                return await submission.deploy(given, source)
+            except OutOfSequence:
+                # Somebody else is deploying.
+                await asyncio.sleep(_RETRY)
+                self._current(self._store.trial(), stack)
+
+    async def _roll_back(self, stack: FollowedStack) -> None:
+        run = stack.status.run
+        try:
+            with self._operations.begin(caller_of(stack.owner)) as op:
+                await self._submit(stack, op, run, DeployInput(revision=run.revision), f"rollback to {run.revision}")
+        except _PASSING:
+            raise
+        except FlotaError as error:
+            refused = StackRun(failure=str(error))
+            await self._write(stack, lambda status: decisions.concluded(status, refused, 0, "", self._clock.now()))
+
+    async def _conclude(self, stack: FollowedStack) -> None:
+        # A run whose acceptance had an unknown result shows now, or never.
+        await self._store.catch_up()
+        run, own = self._store.stack_runs.get(stack.status.run.id), self._store.stacks.by_name(stack.name)
+        if run is not None and not run.finished:
+            return
+        revision = self._store.stack_revisions.get(run.revision_id) if run is not None else None
+        services = self._store.services.by("stack", stack.name)
+        is_held = any(one.update_status.paused_by_user for one in services)
+        is_ours = own is not None and own.run_id == stack.status.run.id and not is_held
+        rollback_id = new_id(self._operations.rng) if is_ours else ""
+        number = revision.number if revision is not None else 0
+        await self._write(
+            stack, lambda status: decisions.concluded(status, run, number, rollback_id, self._clock.now())
+        )
+
+    async def _check_drift(self, stack: FollowedStack, op: Operation) -> None:
+        """A plan is made only when a service has changed since the last one."""
+        status, versions = stack.status, decisions.versions(self._store.services.by("stack", stack.name))
+        if versions == status.drift_checked or any(
+            not run.finished for run in self._store.stack_runs.by("stack", stack.name)
+        ):
+            return
+        try:
+            planned = await make_plan(
+                self._store, op, stack.name, DeployInput(revision=status.revision), kept=status.kept
+            )
+        except NotFound:
+            drift, can_undo = [f"revision {status.revision}, which the commit made, is no longer kept"], False
+        else:
+            drift, can_undo = decisions.drift_of(planned.plan), True
+        # Once for each change by hand: an undoing that fails is not repeated.
+        undoes = stack.spec.undo_drift and drift and drift != list(status.drift)
+        run = (
+            FollowStatus.Run(id=op.new_id(), revision=status.revision, goes_back=True, kept=status.kept)
+            if undoes and can_undo
+            else None
+        )
+
+        def change(status: FollowStatus) -> FollowStatus:
+            changed = _with_run(status, run, outdated=status.outdated or bool(undoes and not can_undo))
+            changed.drift[:], changed.drift_checked = drift, versions
+            return changed
+
+        await self._write(stack, change)
+
+    async def _write(self, seen: FollowedStack, change: Callable[[FollowStatus], FollowStatus]) -> None:
+        def write(tx: Transaction) -> None:
+            stack = copy.deepcopy(self._current(tx, seen))
+            if (status := change(stack.status)) != stack.status:
+                stack.status.CopyFrom(status)
+                tx.update(stack)
+
+        stored = self._current(self._store.trial(), seen)
+        if change(stored.status) != stored.status:
+            await self._store.update(write)
+
+    def _current(self, tx: Transaction, seen: FollowedStack) -> FollowedStack:
+        stack = tx.followed_stacks.get(self._id)
+        if stack is None or (stack.spec, stack.owner) != (seen.spec, seen.owner):
+            raise _Superseded
+        return stack
+
+
+def _with_run(status: FollowStatus, run: FollowStatus.Run | None, outdated: bool) -> FollowStatus:
+    changed = copy.deepcopy(status)
+    changed.outdated = outdated
+    if run is not None:
+        changed.run.CopyFrom(run)
+    return changed

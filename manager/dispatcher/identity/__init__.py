@@ -1,0 +1,1 @@
+"""Node identity: cloned machines, and machines that join again under the same hostname."""

@@ -1,0 +1,1 @@
+"""Image distribution: which nodes have, need and may fetch each image."""

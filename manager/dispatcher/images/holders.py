@@ -1,0 +1,166 @@
+"""Which nodes have which images, as their heartbeats told this leader. Pure; nothing of it is stored.
+
+A thousand nodes may ask for one image at the same time, so there is an index, and each of them is sent to a few random
+holders: nodes that have it by then serve the others.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from random import Random
+
+from flota.manager.dispatcher.images.layer_claims import LayerClaims
+from flota.v1.image_references import ImageReference
+from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
+from flota.v1.platforms import normal_architecture
+
+# The feature level from which on services may call images by their ids.
+IDS_SINCE = 3
+# Nodes that one is told to ask.
+MOST_HOLDERS = 5
+# Images of one node.
+MOST_IMAGES = 2_000
+# Characters of a layer's digest.
+_DIGEST = 71
+
+Holder = GetImageHoldersResponse.Holder
+
+
+class ImageHolders:
+    """`address` gives a node's host, empty for one that cannot be asked now; `processor` what its images are for."""
+
+    def __init__(
+        self, rng: Random, address: Callable[[str], str], processor: Callable[[str], str] = lambda node_id: ""
+    ) -> None:
+        self._rng = rng
+        self._address = address
+        self._processor = processor
+        self._told: dict[str, HeldImages] = {}
+        # Image → nodes; name or digest → image → nodes.
+        self._by_id: dict[str, set[str]] = {}
+        self._by_name: dict[str, dict[str, set[str]]] = {}
+        # The same for names that came from a registry, which alone says what they mean as long as it answers.
+        self._by_pulled_name: dict[str, dict[str, set[str]]] = {}
+        self._images: dict[str, HeldImage] = {}
+        # Image → nodes that have it from another node.
+        self._copies: dict[str, set[str]] = {}
+        # Node → the image that it is asked to keep a copy of (images/replicator.py).
+        self.keeping: dict[str, str] = {}
+        # Number of reports so far.
+        self.changes = 0
+        self._claims = LayerClaims()
+
+    def put(self, node_id: str, held: HeldImages) -> None:
+        """All that a node has, in the place of what it had."""
+        del held.images[MOST_IMAGES:]
+        self._forget(node_id)
+        self._told[node_id] = held
+        self.changes += 1
+        for image in held.images:
+            self._images[image.id] = image
+            self._by_id.setdefault(image.id, set()).add(node_id)
+            if image.copied:
+                self._copies.setdefault(image.id, set()).add(node_id)
+            for index, name in self._names(image):
+                index.setdefault(name, {}).setdefault(image.id, set()).add(node_id)
+
+    def find(self, reference: str, asking: str) -> GetImageHoldersResponse:
+        """An image by its id, a registry's digest, or a name with its tag; `asking` is the node that lacks it."""
+        image_id = reference
+        several = False
+        if reference not in self._by_id:
+            named = [self._images[one] for one in self._by_name.get(reference, ())]
+            if not named:
+                return GetImageHoldersResponse()
+            several = len({(one.platform.os, one.platform.architecture) for one in named}) > 1
+            own = normal_architecture(self._processor(asking))
+            named = [one for one in named if normal_architecture(one.platform.architecture) == own] or named
+            # A name means what it means where it was given.
+            nodes = self._by_name[reference]
+            named = [one for one in named if nodes[one.id] - self._copies.get(one.id, set())] or named
+            image_id = max(named, key=lambda one: (one.created_at.ToNanoseconds(), one.id)).id
+        return GetImageHoldersResponse(
+            id=image_id,
+            platform=self._images[image_id].platform,
+            several_platforms=several,
+            holders=self._holders(self._by_id[image_id] - {asking}),
+        )
+
+    def find_pulled(self, tag: str, asking: str, uses: Callable[[str], bool]) -> GetImageHoldersResponse:
+        """The image that nodes have pulled by a name with its tag, for the platform of the node that asks.
+
+        No digest proves it, so only nodes count whose tasks use that name, and they must all have the same image.
+        """
+        own = normal_architecture(self._processor(asking))
+        found = [
+            self._images[image_id]
+            for image_id, nodes in self._by_pulled_name.get(tag, {}).items()
+            if normal_architecture(self._images[image_id].platform.architecture) == own and any(map(uses, nodes))
+        ]
+        return self.find(found[0].id, asking) if len(found) == 1 else GetImageHoldersResponse()
+
+    def claim(self, name: ImageReference, image_id: str, digest: str, asking: str) -> list[Holder]:
+        """The nodes to ask for a layer: the parent among its claims, two that have the image, then other claims."""
+        earlier = self._claims.claim(name.host, digest[:_DIGEST], asking)
+        is_meant = self.means(name.digest or str(name), image_id)
+        having = self._holders(self._by_id.get(image_id, set()) - {asking}) if is_meant else []
+        order = chain(islice(earlier, 1), (one.node_id for one in having[:2]), earlier)
+        return list(islice(self._reachable(order), MOST_HOLDERS))
+
+    def means(self, reference: str, image_id: str) -> bool:
+        """Whether an id, a digest or a name with its tag stands for an image, on any platform."""
+        indexes = self._by_name, self._by_pulled_name
+        return reference == image_id or any(image_id in index.get(reference, ()) for index in indexes)
+
+    def only_copies(self, counts: Callable[[str], bool]) -> dict[str, str]:
+        """The images that exactly one of the nodes that count has, each with that node."""
+        found = {}
+        for image_id, nodes in self._by_id.items():
+            if len(some := list(islice(filter(counts, nodes), 2))) == 1:
+                found[image_id] = some[0]
+        return found
+
+    def called(self, tag: str) -> set[str]:
+        """The images that a full name with its tag stands for on the nodes that have it: one for each platform."""
+        return {self.find(tag, next(iter(nodes))).id for nodes in self._by_name.get(tag, {}).values()}
+
+    def serves(self, node_id: str) -> bool:
+        """Whether a node could give its images to others."""
+        return node_id not in self._told or bool(self._told[node_id].port)
+
+    def _holders(self, nodes: Iterable[str]) -> list[Holder]:
+        # In an order that is the same for the same chance.
+        candidates = sorted(nodes)
+        self._rng.shuffle(candidates)
+        return list(islice(self._reachable(candidates), MOST_HOLDERS))
+
+    def _reachable(self, nodes: Iterable[str]) -> Iterator[Holder]:
+        seen = set()
+        for node_id in nodes:
+            told, host = self._told.get(node_id), self._address(node_id)
+            if told is not None and told.port and host and node_id not in seen:
+                seen.add(node_id)
+                yield Holder(node_id=node_id, address=f"[{host}]:{told.port}" if ":" in host else f"{host}:{told.port}")
+
+    def _names(self, image: HeldImage) -> Iterator[tuple[dict[str, dict[str, set[str]]], str]]:
+        yield from ((self._by_name, name) for name in (*image.tags, *image.digests))
+        yield from ((self._by_pulled_name, name) for name in image.pulled_tags)
+
+    def _forget(self, node_id: str) -> None:
+        before = self._told.pop(node_id, None)
+        for image in before.images if before is not None else ():
+            for index, name in self._names(image):
+                if named := index.get(name):
+                    _drop(named, image.id, node_id)
+                    if not named:
+                        del index[name]
+            _drop(self._by_id, image.id, node_id)
+            _drop(self._copies, image.id, node_id)
+            if image.id not in self._by_id:
+                self._images.pop(image.id, None)
+
+
+def _drop(index: dict[str, set[str]], key: str, node_id: str) -> None:
+    nodes = index.get(key, set())
+    nodes.discard(node_id)
+    if not nodes:
+        index.pop(key, None)

@@ -1,0 +1,171 @@
+"""Keeps a second copy of each image that services need and no registry has, so that the loss of a node loses none.
+
+The copy goes to a manager, or else to a worker that the constraints of a service with that image allow: other workers
+must not learn what is in it. Nodes keep needed images by themselves (images/needed.py). If no node can
+take the copy, the service says so (only_copies.py).
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import structlog
+
+from flota.base.background import TaskGroup
+from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.dispatcher.images.needed import NeededImages, Use
+from flota.manager.dispatcher.images.only_copies import OnlyCopies
+from flota.manager.store import Store
+from flota.rpc.errors import FlotaError
+from flota.specs.constraints import node_fits
+from flota.v1.image_references import ImageReference
+from flota.v1.local_pb2 import KeepImageRequest
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeRole, NodeState
+
+_log = structlog.get_logger("dispatcher")
+# Seconds between rounds.
+_PERIOD = 2.0
+# Seconds that a new leader gives nodes to report their images, and a node to report a copy that it has made.
+_REPORTED_AFTER = 5.0
+# Seconds until a node whose copy failed is asked for that image again, and that one copy may take.
+_RETRY_AFTER = 60.0
+_COPY_LIMIT = 3600.0
+_AT_ONCE = 4
+
+# Asks a node to copy an image from the others. Raises FlotaError.
+Keep = Callable[[str, KeepImageRequest], Awaitable[object]]
+
+
+@dataclass
+class _Wanted:
+    """An image that needs a second copy: what the copy is called, and the specs' constraints and names for it."""
+
+    reference: str
+    constraints: set[tuple[str, ...]] = field(default_factory=set)
+    names: set[str] = field(default_factory=set)
+
+
+class ImageKeeper:
+    """A loop of the leader. `holders` is None until the dispatcher leads."""
+
+    name = "image keeper"
+
+    def __init__(self, store: Store, holders: Callable[[], ImageHolders | None], keep: Keep) -> None:
+        self._store = store
+        self._holders = holders
+        self._keep = keep
+        self._needed = NeededImages(store)
+        # What the last `_wanted` was computed from, and its result.
+        self._known: tuple[object, dict[str, _Wanted]] = None, {}
+        # Images that are being copied, and node and image → when that node may be asked again.
+        self._copying: set[str] = set()
+        self._failed: dict[tuple[str, str], float] = {}
+        # Copies that each node was asked for, to spread them.
+        self._asked: Counter[str] = Counter()
+        # Images for which no node was found, until they have their second copy.
+        self._reported: set[str] = set()
+        self._only_copies = OnlyCopies(store)
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        await asyncio.sleep(_REPORTED_AFTER)
+        async with TaskGroup() as group:
+            while True:
+                if (holders := self._holders()) is not None:
+                    await self._round(holders, group)
+                await asyncio.sleep(_PERIOD)
+
+    async def _round(self, holders: ImageHolders, group: TaskGroup) -> None:
+        alone = holders.only_copies(self._is_alive) if len(self._store.nodes) > 1 else {}
+        wanted = await self._wanted(holders, alone) if alone else {}
+        now = asyncio.get_running_loop().time()
+        self._failed = {key: until for key, until in self._failed.items() if until > now}
+        self._reported.intersection_update(wanted)
+        for image_id, one in wanted.items():
+            holder = self._store.nodes.get(alone[image_id])
+            if len(holders.keeping) >= _AT_ONCE:
+                break
+            if image_id in self._copying or holder is None or not _is_ready(holder):
+                continue
+            if (node := self._choose(holders, holder, image_id, one)) is not None:
+                self._copying.add(image_id)
+                self._asked[node.id] += 1
+                holders.keeping[node.id] = image_id
+                group.create_task(self._copy(holders, node, image_id, one.reference), name=f"copy {image_id}")
+        nodes = {image_id: self._store.nodes.get(alone[image_id]) for image_id in self._reported}
+        await self._only_copies.store(
+            {name: node.description.hostname for one, node in nodes.items() if node for name in wanted[one].names}
+        )
+
+    async def _wanted(self, holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:
+        # Most such images are needed by nobody, and stay for long: the specs are read only after a change.
+        state = dict(alone), [service.meta.version.index for service in self._store.services], holders.changes
+        if state != self._known[0]:
+            self._known = state, _among(await self._needed.uses(), holders, alone)
+        return self._known[1]
+
+    def _choose(self, holders: ImageHolders, holder: Node, image_id: str, wanted: _Wanted) -> Node | None:
+        """The node for the second copy; None if there is none, or if it is busy with another image."""
+        able = [
+            node
+            for node in self._store.nodes
+            if node.id != holder.id
+            and _is_ready(node)
+            and not node.description.pressures
+            and holders.serves(node.id)
+            and (node.id, image_id) not in self._failed
+            and (node.role == NodeRole.NODE_ROLE_MANAGER or any(node_fits(one, node) for one in wanted.constraints))
+        ]
+        if not able and image_id not in self._reported:
+            self._reported.add(image_id)
+            _log.warning(
+                "only one node has an image, and no other can keep a copy: push it to a registry",
+                image=wanted.reference,
+                node=holder.description.hostname,
+            )
+        best = min(able, key=lambda one: (one.role != NodeRole.NODE_ROLE_MANAGER, self._asked[one.id]), default=None)
+        return best if best is not None and best.id not in holders.keeping else None
+
+    async def _copy(self, holders: ImageHolders, node: Node, image_id: str, reference: str) -> None:
+        where = {"image": reference, "node": node.description.hostname}
+        try:
+            try:
+                async with asyncio.timeout(_COPY_LIMIT):
+                    await self._keep(node.id, KeepImageRequest(reference=reference, image_id=image_id))
+            finally:
+                del holders.keeping[node.id]
+            _log.info("a second node has an image that no registry has", **where)
+            await asyncio.sleep(_REPORTED_AFTER)
+        except (FlotaError, TimeoutError) as error:
+            _log.warning("cannot copy an image to a second node", reason=str(error) or "timed out", **where)
+        finally:
+            # Also after a copy that the node does not report: it is not asked again and again.
+            self._failed[node.id, image_id] = asyncio.get_running_loop().time() + _RETRY_AFTER
+            self._copying.discard(image_id)
+
+    def _is_alive(self, node_id: str) -> bool:
+        node = self._store.nodes.get(node_id)
+        return node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+
+
+def _is_ready(node: Node) -> bool:
+    return node.status.state == NodeState.NODE_STATE_READY
+
+
+def _among(uses: Iterable[Use], holders: ImageHolders, alone: Mapping[str, str]) -> dict[str, _Wanted]:
+    """Those of the images `alone` that a spec calls by their id, or by a tag that no registry gave them."""
+    wanted: dict[str, _Wanted] = {}
+    for use in sorted(uses):
+        with suppress(ValueError):
+            name = ImageReference.parse(use.image).tagged()
+            for image_id in [name.digest] if name.digest else holders.called(str(name)):
+                if image_id in alone:
+                    one = wanted.setdefault(image_id, _Wanted(use.image))
+                    one.constraints.add(use.constraints)
+                    one.names.add(use.image)
+                    # The copy is found by its id anyway, by a tag only if it gets that.
+                    one.reference = one.reference if name.digest else use.image
+    return wanted

@@ -1,0 +1,1 @@
+"""Failure detection: decides which nodes are ready, unreachable or down."""

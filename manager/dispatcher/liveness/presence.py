@@ -1,0 +1,458 @@
+"""Failure detector: sessions, heartbeats, and the node states that follow from them. Pure; times are parameters.
+
+    UNKNOWN        not heard of since this leader took over (or ever); DOWN after a longer grace
+    READY          has a session and sends heartbeats
+    DISCONNECTED   its session's stream broke; it has to be back within the time of three heartbeats, or within
+                   minutes if it announced a restart
+    DOWN           its heartbeats have run out, or it ended its session
+
+Traffic avoids a node that is DOWN. Its tasks get stand-ins later (`loss`) if this leader is new or suspects itself
+(suspicion.py). Only changes of state are reported (`changed`); a heartbeat moves a deadline in memory and nothing else.
+
+Replacing the tasks of a lost node slows managers down, and to a slow manager nodes look lost. To break this feedback
+loop, no node is DOWN because a manager is slow:
+
+* When the heartbeats that arrive are late, all nodes get more time (as failure detectors do that estimate the next
+  arrival: Chen, Toueg, Aguilera, "On the quality of service of failure detectors", 2002).
+* When many nodes are missing and some of them are just coming back (another leader, a manager that failed), the others
+  may be waiting in the same queue, and get more time. Few missing nodes get the time in which we could accept them all.
+* Of many nodes that are lost at once, some are DOWN at once and the others in the seconds that follow.
+"""
+
+import heapq
+import math
+from collections import deque
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from random import Random
+from typing import NamedTuple, TypeAlias
+
+from flota.manager.availability import LEADER_FOUND_WITHIN
+from flota.manager.dispatcher.liveness.suspicion import AT_ONCE, Suspicion, is_most
+from flota.manager.dispatcher.session import Session
+from flota.rpc.errors import FailedPrecondition, ResourceExhausted
+from flota.v1.ids import new_id
+from flota.v1.types_pb2 import NodeState
+
+State: TypeAlias = "NodeState.ValueType"
+
+# Heartbeats that may be missed; for a node that this leader never heard of, twice as many.
+GRACE = 3
+UNKNOWN_GRACE = 2 * GRACE
+# Seconds for which a node that announced a restart is waited for.
+RESTART_WITHIN = 300.0
+# Seconds in which an operator tells the nodes where the managers are, when all of these have new addresses.
+TOLD_WITHIN = 300.0
+# Seconds between two counts of the silent nodes.
+_COUNT_EVERY = 0.25
+# Seconds between any two nodes' heartbeats, at least: 250 a second are an eighth of a core, and enough.
+SPACING = 0.004
+# Seconds that a heartbeat, or what a manager tells of a node, may take until it is here.
+_ON_ITS_WAY = 0.5
+# Weight of the newest heartbeat in how late they are.
+_NEWEST = 1 / 16
+# Seconds by which they may be late and still count: one node that is slow on purpose is no reason to wait for others.
+_LATEST = 20.0
+# So many missing nodes, and this part of all, are many; as many may be DOWN within a second.
+MANY, MANY_PART = 10, 1 / 20
+# Seconds for which nodes are waited for, at most, because others are coming back.
+LONGEST_RETURN = 60.0
+# Part of the period by which a node's next heartbeat is asked for earlier or later than the others'.
+JITTER = 0.1
+# A node may open so many sessions within so many seconds.
+SESSIONS_PER_WINDOW = 10
+WINDOW = 8.0
+
+_NOT_TOLD = "it was not heard of since the managers have new addresses"
+_MISSING = (NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DISCONNECTED)
+
+
+class Loss(NamedTuple):
+    """Of a node that is DOWN because it is silent."""
+
+    silent_since: float
+    # Its tasks get no stand-ins before; -inf = their services decide alone.
+    replace_after: float
+    # Whether the fault is the node's own, as far as this leader can tell.
+    counts: bool
+
+
+@dataclass(slots=True)
+class _Node:
+    state: State
+    deadline: float
+    # When the heap looks at it next.
+    alarm: float
+    # When it was heard of last, and when its next heartbeat should be here.
+    heard: float = -math.inf
+    due: float = math.inf
+    session: Session | None = None
+    opened: deque[float] | None = None
+    # Until it is heard of: when this leader began, or could hear again.
+    expected: float = -math.inf
+    # Since when its connection is known to be silent or broken; heartbeats of a big cluster are too rare to say.
+    quiet: float = -math.inf
+    restarts: bool = False
+    loss: Loss | None = None
+    # Its turn to be given up, if it fell silent together with most others; and whether it had a second chance since.
+    turn: float | None = None
+    second_chance: bool = False
+
+
+class Presence:
+    """All nodes of the cluster. `changed(node_id, state, reason)` is called for every change of state."""
+
+    def __init__(
+        self,
+        rng: Random,
+        changed: Callable[[str, State, str], None],
+        own_node_id: str = "",
+        unreachable: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        """`unreachable` gives the nodes of managers that do not answer this one."""
+        self._own_node_id, self._unreachable = own_node_id, unreachable
+        self.asked_period = 1.0
+        self._rng = rng
+        self._changed = changed
+        self._nodes: dict[str, _Node] = {}
+        self._alarms: list[tuple[float, str]] = []
+        # Seconds in which we accept a call now.
+        self.accepting = 0.0
+        # Nodes that are UNKNOWN or DISCONNECTED, when one of them came last, and whether they were many.
+        self.missing = 0
+        self._came = -math.inf
+        self._returning = False
+        # Seconds by which heartbeats are late.
+        self._late = 0.0
+        # When nodes were found to be DOWN, within the last second.
+        self._lost: deque[float] = deque()
+        self._managers_due = math.inf
+        self._suspicion = Suspicion()
+        self._told_by = -math.inf
+        # Nodes that have a turn, whether a node has returned since they were looked at, and the last count.
+        self._doubted: dict[str, _Node] = {}
+        self._doubted_returned, self._looked_at_doubted = False, -math.inf
+        self._counted, self._most_are_silent = -math.inf, False
+
+    @property
+    def period(self) -> float:
+        """Seconds between heartbeats of one node: as asked for, and longer in a big cluster."""
+        return max(self.asked_period, SPACING * len(self._nodes))
+
+    def expect(self, node_id: str, now: float) -> bool:
+        """A node that is not known to be down has time to open a session. False for one that we know of already."""
+        if node_id in self._nodes:
+            return False
+        if not self._nodes:
+            # The election has taken the first of the three heartbeats.
+            self._managers_due = now + (GRACE - 1) * self.asked_period
+        self.missing += 1
+        node = _Node(NodeState.NODE_STATE_UNKNOWN, 0.0, 0.0, expected=now)
+        self._put(node_id, node, now + UNKNOWN_GRACE * self.period)
+        return True
+
+    def expect_restart(self, node_id: str, seconds: float, now: float) -> None:
+        """The node announced a restart to an earlier leader, and has so many seconds left."""
+        if node_id not in self._nodes:
+            node = _Node(NodeState.NODE_STATE_DISCONNECTED, 0.0, 0.0, expected=now, restarts=True)
+            self._put(node_id, node, now + max(min(seconds, RESTART_WITHIN), UNKNOWN_GRACE * self.period))
+
+    def announce_restart(self, session: Session, now: float) -> None:
+        """The node's worker stops in order; that ends its session."""
+        node = self._nodes[session.node_id]
+        self.missing -= _is_missing(node)
+        node.state, node.session, node.restarts, node.heard = NodeState.NODE_STATE_DISCONNECTED, None, True, now
+        self._put(session.node_id, node, now + RESTART_WITHIN)
+
+    def wait_for_unheard(self, until: float) -> None:
+        """Nodes that this leader has not heard of cannot know where it is: they get no stand-ins before `until`."""
+        self._told_by = until
+        for node_id, node in self._nodes.items():
+            if node.loss is not None and node.expected > -math.inf and node.loss.replace_after < until:
+                node.loss = node.loss._replace(replace_after=until)
+                self._changed(node_id, node.state, _NOT_TOLD)
+
+    def loss(self, node_id: str) -> Loss | None:
+        """None unless the node is DOWN because it is silent."""
+        node = self._nodes.get(node_id)
+        return node.loss if node is not None else None
+
+    def forget(self, node_id: str) -> Session | None:
+        """The node was removed from the cluster; gives back the session it still had."""
+        node = self._nodes.pop(node_id, None)
+        if node is not None:
+            self.missing -= _is_missing(node)
+            self._doubted.pop(node_id, None)
+        return node.session if node is not None else None
+
+    def state(self, node_id: str) -> State:
+        """The state of a node; DOWN if it is unknown."""
+        node = self._nodes.get(node_id)
+        return node.state if node is not None else NodeState.NODE_STATE_DOWN
+
+    @property
+    def ready(self) -> int:
+        """How many nodes are READY."""
+        return sum(node.state == NodeState.NODE_STATE_READY for node in self._nodes.values())
+
+    def current(self, node_id: str) -> Session | None:
+        """The node's session, if it has one."""
+        node = self._nodes.get(node_id)
+        return node.session if node is not None else None
+
+    def is_overdue(self, node_id: str, now: float) -> bool:
+        """Whether a heartbeat of the node is missing, or its connection is silent."""
+        node = self._nodes.get(node_id)
+        return node is not None and _is_overdue(node, now)
+
+    def session(self, node_id: str, session_id: str) -> Session:
+        """The node's session, if it is that one. Raises FailedPrecondition."""
+        node = self._nodes.get(node_id)
+        if node is None or node.session is None or node.session.id != session_id:
+            raise FailedPrecondition(f"session {session_id!r} of node {node_id} is over: open a new one")
+        return node.session
+
+    def sessions(self) -> list[Session]:
+        """All open sessions, also those whose stream broke."""
+        return [node.session for node in self._nodes.values() if node.session is not None]
+
+    def open(self, node_id: str, session_id: str, now: float) -> tuple[Session, Session | None]:
+        """The node opens a session, or resumes the one it names; gives back the session, and the one it replaces.
+
+        Raises ResourceExhausted when it does so too often.
+        """
+        node = self._nodes.get(node_id) or _Node(NodeState.NODE_STATE_DOWN, 0.0, 0.0)
+        opened = node.opened = node.opened if node.opened is not None else deque()
+        while opened and opened[0] <= now - WINDOW:
+            opened.popleft()
+        if len(opened) >= SESSIONS_PER_WINDOW:
+            raise ResourceExhausted(
+                f"node {node_id} opened {len(opened)} sessions within {WINDOW:g} s, no more are allowed: "
+                f"try again in {opened[0] + WINDOW - now:.1f} s"
+            )
+        opened.append(now)
+        if _is_missing(node):
+            self._came = now
+        self._doubted_returned |= bool(self._doubted)
+        if self._doubted.pop(node_id, None) is not None and session_id and not node.second_chance:
+            self._expect_doubted(now)
+        node.expected = node.quiet = -math.inf
+        node.turn, node.second_chance = None, False
+        replaced = node.session
+        node.session = Session(node_id, session_id if _resumes(replaced, session_id) else new_id(self._rng))
+        node.heard, node.due = now, now + self.period
+        self._put(node_id, node, now + GRACE * self.period)
+        self._move(node_id, node, NodeState.NODE_STATE_READY, "")
+        return node.session, replaced
+
+    def heartbeat(self, node_id: str, session_id: str, now: float) -> float:
+        """Seconds until its next one is due. Raises FailedPrecondition for a session that is over or has no stream."""
+        session = self.session(node_id, session_id)
+        node = self._nodes[node_id]
+        if node.state != NodeState.NODE_STATE_READY:
+            raise FailedPrecondition(f"session {session.id!r} of node {node_id} has lost its stream: open a new one")
+        session.heartbeats += 1
+        self._late += (min(max(0.0, now - node.due), _LATEST) - self._late) * _NEWEST
+        period = self.period * self._rng.uniform(1 - JITTER, 1 + JITTER)
+        node.heard, node.due = now, now + period
+        node.expected = node.quiet = -math.inf
+        self._put(node_id, node, now + GRACE * period)
+        return period
+
+    def detach(self, session: Session, now: float) -> None:
+        """The session's stream broke: whatever the period of a big cluster is, it has to be back soon."""
+        node = self._nodes.get(session.node_id)
+        if node is not None and node.session is session and node.state == NodeState.NODE_STATE_READY:
+            node.quiet = now - self.asked_period
+            self._put(session.node_id, node, min(node.deadline, now + GRACE * self.asked_period))
+            self._move(session.node_id, node, NodeState.NODE_STATE_DISCONNECTED, "its connection broke")
+
+    def silent(self, node_id: str, seconds: float, now: float) -> None:
+        """A manager's connection to the node has been silent for so long: DOWN as after three heartbeats of a small
+        cluster, unless it has come another way."""
+        node = self._nodes.get(node_id)
+        if node is None or node.session is None or node.heard > now - seconds + _ON_ITS_WAY:
+            return
+        node.quiet = now - seconds
+        if seconds >= GRACE * self.asked_period:
+            self._put(node_id, node, min(node.deadline, now))
+
+    def end_session(self, session: Session) -> None:
+        """The node ends its session for good."""
+        self._down(session.node_id, self._nodes[session.node_id], "it ended its session")
+
+    def expire(self, now: float) -> list[Session]:
+        """Nodes whose time is over are DOWN; gives back the sessions they still had."""
+        ended = []
+        if now >= self._managers_due:
+            self._hurry_managers(now)
+        if self._doubted_returned and now >= self._looked_at_doubted + _COUNT_EVERY:
+            self._end_suspicion(now)
+        while self._alarms and self._alarms[0][0] <= now:
+            at, node_id = heapq.heappop(self._alarms)
+            node = self._nodes.get(node_id)
+            if node is None or node.alarm != at or node.state == NodeState.NODE_STATE_DOWN:
+                continue
+            if (until := self._until(node, now)) > now:
+                self._set_alarm(node_id, node, until)
+                continue
+            self._lost.append(now)
+            session = node.session
+            self._lose(node_id, node, now)
+            if session is not None:
+                ended.append(session)
+        return ended
+
+    def postpone(self, seconds: float, now: float) -> None:
+        """This process was suspended for so long, and heard no node: that time does not count against any of them.
+
+        After a longer pause nodes that are due soon get another period, too: their heartbeats may have been lost.
+        """
+        earliest = now + self.period if seconds > self.period / 2 else now
+        for node in self._nodes.values():
+            if node.state == NodeState.NODE_STATE_DOWN:
+                continue
+            # A heartbeat that was read after the pause, and before this call, has set a new deadline already.
+            unheard = min(seconds, now - node.heard)
+            node.deadline = max(node.deadline + unheard, earliest)
+            node.due += unheard
+            if seconds > GRACE * self.period:
+                # Their workers have given up on this manager, and take a while to find it again.
+                node.expected = now
+
+    def _hurry_managers(self, now: float) -> None:
+        """Managers that answer neither this one nor through their worker are DOWN: the former leader, above all."""
+        self._managers_due = math.inf
+        for node_id in self._unreachable():
+            node = self._nodes.get(node_id)
+            if node is not None and node.state == NodeState.NODE_STATE_UNKNOWN:
+                self._put(node_id, node, min(node.deadline, now))
+
+    def _lose(self, node_id: str, node: _Node, now: float) -> None:
+        """The node is DOWN because it is silent."""
+        reason = "it did not return after its daemon stopped" if node.restarts else "its heartbeats failed to come"
+        is_new = node.expected > -math.inf
+        replace_after = -math.inf
+        seen_to_fail = is_new and node_id in self._unreachable()
+        if is_new:
+            replace_after = node.expected + (UNKNOWN_GRACE * self.asked_period if seen_to_fail else LEADER_FOUND_WITHIN)
+        if not node.restarts and not seen_to_fail and self._are_most_silent(now):
+            if node.turn is None:
+                node.turn = self._suspicion.next_turn(now, len(self._nodes))
+            self._doubted[node_id] = node
+            replace_after = max(replace_after, node.turn)
+            reason = "it is silent, as most nodes are: the leader may be cut off itself"
+        else:
+            self._doubted.pop(node_id, None)
+            node.turn = None
+        if is_new and self._told_by > now:
+            replace_after, reason = max(replace_after, self._told_by), _NOT_TOLD
+        counts = not (is_new or node.restarts or node.turn is not None)
+        node.loss, node.deadline = Loss(max(node.heard, node.quiet, node.expected), replace_after, counts), now
+        self._down(node_id, node, reason)
+
+    def _are_most_silent(self, now: float) -> bool:
+        """Also counts nodes that are about to be DOWN, so that the first one is judged like the last."""
+        if now >= self._counted + _COUNT_EVERY:
+            silent = answering = 0
+            for node_id, node in self._nodes.items():
+                if node_id == self._own_node_id or node.restarts:
+                    continue
+                if node.state == NodeState.NODE_STATE_DOWN:
+                    silent += node.loss is not None and node.deadline > now - AT_ONCE
+                elif _is_missing(node) or _is_overdue(node, now):
+                    silent += 1
+                else:
+                    answering += 1
+            self._counted, self._most_are_silent = now, is_most(silent, answering)
+        return self._most_are_silent
+
+    def _expect_doubted(self, now: float) -> None:
+        """A worker that has run all the time is back: so may be those that fell silent with it, in a moment.
+
+        They are UNKNOWN, as to a new leader, before the first one is told to avoid their tasks. Once for each.
+        """
+        for node_id, node in self._doubted.items():
+            if node.state == NodeState.NODE_STATE_DOWN and not node.second_chance:
+                node.second_chance, node.expected = True, now
+                self._put(node_id, node, now + UNKNOWN_GRACE * self.period)
+                self._move(node_id, node, NodeState.NODE_STATE_UNKNOWN, "not heard of since other nodes answer again")
+
+    def _end_suspicion(self, now: float) -> None:
+        """If most nodes answer again, the others need not wait for their turn."""
+        self._doubted_returned, self._looked_at_doubted = False, now
+        if is_most(len(self._doubted), self.ready - (self.state(self._own_node_id) == NodeState.NODE_STATE_READY)):
+            return
+        self._suspicion.end()
+        doubted, self._doubted = self._doubted, {}
+        latest = max(now + LEADER_FOUND_WITHIN, self._told_by)
+        for node_id, node in doubted.items():
+            node.turn = None
+            if node.loss is not None and node.loss.replace_after > latest:
+                node.loss = node.loss._replace(replace_after=latest)
+                self._changed(node_id, node.state, "its heartbeats failed to come")
+
+    def _until(self, node: _Node, now: float) -> float:
+        """When the node is DOWN unless it is heard of; may be over."""
+        until = node.deadline
+        if node.state == NodeState.NODE_STATE_READY:
+            until += GRACE * self._late
+        else:
+            # All that are missing may be waiting for their turn.
+            until += self.accepting * self.missing
+            if self._is_mass_return(now):
+                until = max(until, min(self._came + GRACE * self.asked_period, until + LONGEST_RETURN))
+        while self._lost and self._lost[0] <= now - 1:
+            self._lost.popleft()
+        return max(until, self._lost[0] + 1) if len(self._lost) >= self._many() else until
+
+    def _is_mass_return(self, now: float) -> bool:
+        """Whether many nodes were missing, and there are still some of them that come."""
+        if self.missing >= self._many():
+            self._returning = True
+        elif now > self._came + GRACE * self.asked_period:
+            self._returning = False
+        return self._returning
+
+    def _many(self) -> float:
+        return max(MANY, MANY_PART * len(self._nodes))
+
+    def next_alarm(self) -> float | None:
+        """When to call `expire` next."""
+        return self._alarms[0][0] if self._alarms else None
+
+    def _down(self, node_id: str, node: _Node, reason: str) -> None:
+        node.session = None
+        self._move(node_id, node, NodeState.NODE_STATE_DOWN, reason)
+
+    def _move(self, node_id: str, node: _Node, state: State, reason: str) -> None:
+        if node.state != state:
+            self.missing -= _is_missing(node)
+            node.state, node.restarts = state, False
+            self.missing += _is_missing(node)
+            if state != NodeState.NODE_STATE_DOWN:
+                node.loss = None
+            self._changed(node_id, state, reason)
+
+    def _put(self, node_id: str, node: _Node, deadline: float) -> None:
+        """A heartbeat is one assignment: an alarm that rings too early is set anew, one that would be late as well."""
+        self._nodes[node_id] = node
+        node.deadline = deadline
+        if not node.alarm or node.state == NodeState.NODE_STATE_DOWN or deadline < node.alarm:
+            self._set_alarm(node_id, node, deadline)
+
+    def _set_alarm(self, node_id: str, node: _Node, at: float) -> None:
+        node.alarm = at
+        heapq.heappush(self._alarms, (node.alarm, node_id))
+
+
+def _is_missing(node: _Node) -> bool:
+    return node.state in _MISSING and not node.restarts
+
+
+def _is_overdue(node: _Node, now: float) -> bool:
+    return now > node.due + _ON_ITS_WAY or node.quiet > -math.inf
+
+
+def _resumes(session: Session | None, session_id: str) -> bool:
+    return session is not None and bool(session_id) and session.id == session_id

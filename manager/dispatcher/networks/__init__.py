@@ -1,0 +1,1 @@
+"""The network state that the dispatcher sends to each node."""

@@ -1,0 +1,79 @@
+"""Keeps the subnets that workers may give to networks of one node clear of all nodes and networks. No I/O."""
+
+from collections import Counter
+from collections.abc import Iterator
+from ipaddress import IPv4Network
+
+from flota.manager.store import Event, ReadTables
+from flota.specs.networks.local_subnets import Source, Span
+from flota.specs.networks.subnets import subnets_of
+from flota.v1.address_ranges import parsed, ranges_of
+from flota.v1.dispatcher_pb2 import LocalSubnets
+from flota.v1.objects_pb2 import Cluster, Network, Node
+from flota.v1.store_pb2 import StoreAction
+
+
+class OfferedSubnets:
+    """`begin`, then `note` the store's events. `current` is None until `begin` is through."""
+
+    def __init__(self, tables: ReadTables) -> None:
+        self._tables = tables
+        self._source = Source()
+        self._ranges: dict[str, list[IPv4Network]] = {}
+        self._taken: Counter[Span] = Counter()
+        self.current: LocalSubnets | None = None
+
+    def begin(self) -> Iterator[None]:
+        """Take over what there is, step by step. What happens between two steps is to be noted afterwards."""
+        self._source = Source.of(next(iter(self._tables.clusters), None))
+        self._ranges.clear()
+        self._taken.clear()
+        things: tuple[Node | Network, ...] = (*self._tables.nodes, *self._tables.networks)
+        for thing in things:
+            self._set(thing.id, _ranges_of(thing))
+            yield
+        self._choose()
+
+    def note(self, event: Event) -> bool:
+        """Whether `current` has changed."""
+        thing = event.object
+        if isinstance(thing, Node | Network):
+            is_news = self._set(thing.id, [] if event.kind == StoreAction.KIND_REMOVE else _ranges_of(thing))
+            return is_news and self._choose()
+        if isinstance(thing, Cluster) and (source := Source.of(thing)) != self._source:
+            self._source = source
+            self._taken = Counter(source.span(one) for ranges in self._ranges.values() for one in ranges)
+            return self._choose()
+        return False
+
+    def _set(self, owner: str, ranges: list[IPv4Network]) -> bool:
+        """Whether a span was taken or given back."""
+        before = self._ranges.pop(owner, [])
+        if ranges:
+            self._ranges[owner] = ranges
+        if ranges == before:
+            return False
+        coming, going = (list(map(self._source.span, some)) for some in (ranges, before))
+        is_news = any(span not in self._taken for span in coming)
+        self._taken.update(coming)
+        for span in going:
+            self._taken[span] -= 1
+            if not self._taken[span]:
+                del self._taken[span]
+                is_news = True
+        return is_news
+
+    def _choose(self) -> bool:
+        source = self._source
+        of_networks = (source.span(one) for network in self._tables.networks for one in _ranges_of(network))
+        # One node with routes to everything must not keep the others from having networks.
+        subnets = source.clear_of(self._taken) or source.clear_of(of_networks)
+        # `bridge` needs a subnet when the pool is full, too.
+        subnets = subnets or Source().clear_of(self._taken)[:1]
+        before, self.current = self.current, LocalSubnets(subnets=map(str, subnets))
+        return self.current != before
+
+
+def _ranges_of(thing: Node | Network) -> list[IPv4Network]:
+    found = ranges_of(thing) if isinstance(thing, Node) else [*subnets_of(thing), *parsed(thing.retired.subnets)]
+    return [one for one in found if isinstance(one, IPv4Network)]

@@ -1,0 +1,123 @@
+"""What others on a network are told of tasks and services: NetworkPeer and NetworkService. Pure."""
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from flota.specs.services.task_templates import expand
+from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
+from flota.v1.network_options import PREDEFINED
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_canary, is_replica, is_set_aside, task_name
+from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
+
+
+def is_ready(task: Task) -> bool:
+    """Whether the task answers to its service's name.
+
+    It no longer does from the moment it is told to stop, before its worker sends the signal. (A job's task is wanted
+    COMPLETE from the start: that does not tell it to stop.) Nor does one whose health check failed, nor one on trial.
+    """
+    status = task.status
+    runs = status.state == TaskState.TASK_STATE_RUNNING and not status.container.unhealthy
+    return runs and task.desired_state <= TaskState.TASK_STATE_COMPLETE and not task.on_trial
+
+
+def is_starting(task: Task) -> bool:
+    """Whether the task is to run, but is not ready: members of a cluster must find each other to become healthy."""
+    is_to_run = TaskState.TASK_STATE_READY < task.desired_state <= TaskState.TASK_STATE_COMPLETE
+    return is_to_run and is_replica(task) and not is_ready(task)
+
+
+def as_sent(task: Task) -> Task:
+    """The task as its worker is told of it: one that is set aside is neither stopped nor started."""
+    if not is_set_aside(task):
+        return task
+    sent = Task()
+    sent.CopyFrom(task)
+    started = task.status.state >= TaskState.TASK_STATE_STARTING
+    sent.desired_state = task.set_aside.desired_state if started else TaskState.TASK_STATE_READY
+    return sent
+
+
+class Endpoint(NamedTuple):
+    """Where a node's end of every network is: the address of VXLAN, and the keys of WireGuard."""
+
+    vtep: str
+    keys: tuple[TunnelKey, ...] = ()
+
+
+def endpoint_of(node: Node, vtep: str) -> Endpoint:
+    """The node's."""
+    return Endpoint(vtep, tuple(node.description.tunnel_keys))
+
+
+def peers_of(
+    task: Task, node: Node | None, ready: bool, endpoint: Endpoint, is_encrypted: Callable[[str], bool]
+) -> Iterator[NetworkPeer]:
+    """The task's place on each of its networks; of which `is_encrypted` knows by their ids."""
+    name, hostname = task_name(task), expand(task.spec.container.hostname, task, node)
+    starting = not ready and is_starting(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+    for attachment in task.networks:
+        if attachment.addresses:
+            yield NetworkPeer(
+                network_id=attachment.network_id,
+                task_id=task.id,
+                task_name=name,
+                service_id=task.service_id,
+                service_name=task.service_annotations.name,
+                slot=task.slot,
+                aliases=attachment.aliases,
+                addresses=attachment.addresses,
+                node_id=task.node_id,
+                vtep=endpoint.vtep,
+                ready=ready and is_replica(task),
+                canary=ready and is_canary(task),
+                starting=starting,
+                hostname=hostname,
+                tunnel_keys=endpoint.keys if is_encrypted(attachment.network_id) else (),
+            )
+
+
+def node_peer(network_id: str, node_id: str, endpoint: Endpoint, is_encrypted: Callable[[str], bool]) -> NetworkPeer:
+    """A node that answers published ports: a peer without addresses, and with the node's id in the task's place."""
+    keys = endpoint.keys if is_encrypted(network_id) else ()
+    return NetworkPeer(network_id=network_id, task_id=node_id, node_id=node_id, vtep=endpoint.vtep, tunnel_keys=keys)
+
+
+def publishes(service: Service) -> bool:
+    """Whether the service is reached through the ingress network: by a port (the allocator has seen it) or a route."""
+    return bool(service.spec.routes) or any(
+        port.publish_mode == PortConfig.PUBLISH_MODE_INGRESS for port in service.endpoint.ports
+    )
+
+
+def services_of(service: Service, ingress: str) -> Iterator[NetworkService]:
+    """The service on each of its networks, with the address that it has in common there (none: dnsrr, macvlan); and on
+    the network `ingress` ("" = there is none), without an address, if it publishes ports there.
+    """
+    if not service.HasField("endpoint"):
+        return
+    endpoint = service.endpoint
+    aliases = {attachment.target: attachment.aliases for attachment in service.spec.task.networks}
+    networks = dict.fromkeys(vip.network_id for vip in endpoint.virtual_ips)
+    networks |= dict.fromkeys(one for one in aliases if one not in PREDEFINED)
+    if ingress and publishes(service):
+        networks[ingress] = None
+    sleep_after = service.spec.sleep_after if service.spec.HasField("sleep_after") else None
+    for network_id in networks:
+        addresses = [vip.address for vip in endpoint.virtual_ips if vip.network_id == network_id]
+        yield NetworkService(
+            network_id=network_id,
+            service_id=service.id,
+            service_name=service.spec.annotations.name,
+            aliases=aliases.get(network_id, ()),
+            virtual_ip=next((address for address in addresses if ":" not in address), ""),
+            virtual_ipv6=next((address for address in addresses if ":" in address), ""),
+            ports=endpoint.ports,
+            mode=endpoint.spec.mode,
+            balance=service.spec.balance,
+            routes=service.spec.routes if network_id == ingress else (),
+            sleep_after=sleep_after if network_id == ingress else None,
+            measured=network_id == ingress and bool(service.spec.autoscale.target_requests or service.gate.stage),
+            canary_percent=service.gate.percent if network_id == ingress else 0,
+        )

@@ -1,0 +1,123 @@
+"""What nodes are told of each other while some node is outside the managers' private network. No I/O.
+
+Then every node that can have tunnels holds the key ("wan_node", id) of every such node, and one of them is the relay.
+A swarm in one private network is sent none of it.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
+
+from flota.manager.dispatcher.networks.front_doors import Key
+from flota.v1.dispatcher_pb2 import AssignmentChange, WanNode
+from flota.v1.node_reach import data_path_of, has_tunnels, is_hidden, is_inside, open_address_of, tunnel_address_of
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeState, NodeTunnels
+
+
+def vtep_of(node: Node, policy: NodeTunnels.ValueType) -> str:
+    """The address that a node is known by on networks. That of a home network may be another home's, too."""
+    is_own = bool(node.description.data_path_address) and policy != NodeTunnels.NODE_TUNNELS_REQUIRED
+    if _takes_part(node, policy) and not is_own and is_hidden(node):
+        return tunnel_address_of(node.id, 6 if ":" in node.description.reach.local_address else 4)
+    return data_path_of(node)
+
+
+def _takes_part(node: Node, policy: NodeTunnels.ValueType) -> bool:
+    return node.description.reach.HasField("key") and has_tunnels(policy)
+
+
+class WanNodes:
+    """`touch` is called with the nodes that have to hear of keys, and the keys."""
+
+    def __init__(self, touch: Callable[[Collection[str], Iterable[Key]], None]) -> None:
+        self._touch = touch
+        self.policy = NodeTunnels.NODE_TUNNELS_UNSPECIFIED
+        self._nodes: dict[str, WanNode] = {}
+        self._outside: set[str] = set()
+        self._relay = ""
+        # Nodes that could be the relay → whether it is a manager.
+        self._candidates: dict[str, bool] = {}
+        # What each node without an open address does not reach, and how many say so of a node.
+        self._unreached: dict[str, tuple[str, ...]] = {}
+        self._complaints: Counter[str] = Counter()
+
+    def set_policy(self, policy: NodeTunnels.ValueType) -> bool:
+        """Whether it is another one: then all nodes are to be set again."""
+        before, self.policy = self.policy, policy
+        return before != policy
+
+    def vtep_of(self, node: Node) -> str:
+        """Under the swarm's present policy."""
+        return vtep_of(node, self.policy)
+
+    def set_node(self, node: Node, removed: bool) -> None:
+        """A node came, changed or went."""
+        was_active, old = bool(self._outside), self._nodes.get(node.id)
+        new = self._told(node) if not removed and _takes_part(node, self.policy) else None
+        if new is None:
+            self._nodes.pop(node.id, None)
+        else:
+            self._nodes[node.id] = new
+        (self._outside.add if new is not None and not new.inside else self._outside.discard)(node.id)
+        self._note_relays(node, new)
+        relay, self._relay = self._relay, self._best_relay()
+        everything = was_active != bool(self._outside)
+        if everything:
+            self._touch([*self._nodes, node.id], _keys([*self._nodes, node.id]))
+        elif was_active:
+            changed = {node.id} if old != new else set()
+            self._touch(self._nodes, _keys(changed | ({relay, self._relay} if relay != self._relay else set())))
+            if (old is None) != (new is None):
+                self._touch([node.id], _keys([*self._nodes, node.id]))
+
+    def complete(self, node_id: str) -> Iterator[AssignmentChange]:
+        """All that a node needs."""
+        for other in self._nodes if self._outside else ():
+            yield from self.update(node_id, other)
+
+    def update(self, node_id: str, other: str) -> Iterator[AssignmentChange]:
+        """What a node is told of another one; nothing if it is to forget it."""
+        if self._outside and node_id in self._nodes and other in self._nodes:
+            change = AssignmentChange(wan_node=self._nodes[other])
+            change.wan_node.relay = other == self._relay
+            yield change
+
+    def _told(self, node: Node) -> WanNode:
+        reach = node.description.reach
+        return WanNode(
+            id=node.id,
+            vtep=self.vtep_of(node),
+            key=reach.key,
+            open_address=open_address_of(node),
+            local_address=reach.local_address,
+            inside=is_inside(node),
+            mtu=reach.mtu,
+            required=self.policy == NodeTunnels.NODE_TUNNELS_REQUIRED,
+        )
+
+    def _note_relays(self, node: Node, told: WanNode | None) -> None:
+        self._candidates.pop(node.id, None)
+        self._complaints.subtract(self._unreached.pop(node.id, ()))
+        if told is None or node.status.state == NodeState.NODE_STATE_DOWN:
+            return
+        if told.open_address:
+            self._candidates[node.id] = node.HasField("manager_status")
+        else:
+            self._unreached[node.id] = tuple(set(node.description.reach.unreached))
+            self._complaints.update(self._unreached[node.id])
+
+    def _best_relay(self) -> str:
+        """The one that most nodes reach. A change interrupts traffic for a moment, so the present one is preferred."""
+        if not self._outside:
+            return ""
+        if self._relay in self._candidates and not self._complaints[self._relay]:
+            return self._relay
+        return min(
+            self._candidates,
+            key=lambda one: (self._complaints[one], one != self._relay, not self._candidates[one], one),
+            default="",
+        )
+
+
+def _keys(node_ids: Iterable[str]) -> list[Key]:
+    return [("wan_node", node_id) for node_id in sorted(node_ids) if node_id]

@@ -1,0 +1,72 @@
+"""How many tasks of a service shall run, and how many do. Pure.
+
+For a job these are the tasks of its current run that are under way; what has completed is counted apart. So Docker's
+`2/2 (3/10 completed)` can be said of a job of ten of which two run at a time.
+"""
+
+from collections.abc import Callable, Collection
+
+from flota.specs.defaults import mode_of
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import given_up, is_idle, is_job, is_outdated
+from flota.v1.control_pb2 import ServiceStatus
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import NodeState, TaskState
+
+
+def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None]) -> ServiceStatus:
+    """Counts over the service's tasks. A task that gets no traffic does not count as running, though it may still be:
+    it is on its way out, or its node is silent.
+    """
+    mode = mode_of(service.spec)
+    job = is_job(service)
+    iteration = service.job_status.iteration.index
+    running = completed = updated = 0
+    # By node: a global service's task and the one that takes its place are one.
+    places: set[str] = set()
+    under_way = 0
+    has_ended = False
+    # By spec version: tasks that were made from the same one are alike.
+    outdated: dict[int, bool] = {}
+    for task in tasks:
+        if (job and task.job_iteration.index != iteration) or not is_replica(task):
+            continue
+        state = task.status.state
+        wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
+        if wanted and state == TaskState.TASK_STATE_RUNNING and not _is_down(node_of(task.node_id)):
+            running += 1
+            version = task.spec_version.index
+            if version not in outdated:
+                outdated[version] = is_outdated(service, task, None)
+            updated += not outdated[version]
+        if job and state == TaskState.TASK_STATE_COMPLETE:
+            completed += 1
+        if wanted and state < TaskState.TASK_STATE_COMPLETE:
+            under_way += 1
+        if wanted:
+            places.add(task.node_id)
+        has_ended = has_ended or state > TaskState.TASK_STATE_RUNNING
+    match mode:
+        case _ if is_idle(service):
+            desired = 0
+        case _ if job:
+            desired = under_way
+        case "replicated":
+            desired = replicas_of(service)
+        case "global":
+            desired = len(places)
+        case _:
+            desired = under_way
+    return ServiceStatus(
+        service_id=service.id,
+        desired_tasks=desired,
+        running_tasks=running,
+        completed_tasks=completed,
+        updated_tasks=updated,
+        given_up_tasks=len(given_up(service, tasks)) if has_ended and not is_idle(service) else 0,
+    )
+
+
+def _is_down(node: Node | None) -> bool:
+    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN

@@ -1,0 +1,121 @@
+"""Marks tasks as ORPHANED whose nodes will never report their end, which frees what they held.
+
+At once when their node was removed from the cluster (also by an earlier leader, or an earlier release that left them as
+they were); after a day when it is down: until then a node that comes back can still say. A task of a silent node is
+kept for as long as nothing runs in its place, because its worker would stop an orphan.
+"""
+
+import heapq
+from collections.abc import Iterable, Iterator
+
+from flota.manager.changes import Group, commit
+from flota.manager.clock import Clock, seconds, timestamp
+from flota.manager.orchestrator.lost_nodes.replacing import is_away
+from flota.manager.store import Event, ReadTables, Store
+from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_set_aside
+from flota.v1.types_pb2 import NodeState, TaskState
+
+ORPHAN_AFTER = 24 * 3600.0
+# Seconds between looks at the tasks that were kept then.
+_LOOK_AGAIN = 3600.0
+
+
+def given_up_at(node: Node | None) -> float | None:
+    """When the node's tasks are given up (wall seconds; 0 = long ago), None while it may still say."""
+    if node is None:
+        return 0.0
+    status = node.status
+    if status.state != NodeState.NODE_STATE_DOWN or not status.HasField("since"):
+        return None
+    return seconds(status.since) + ORPHAN_AFTER
+
+
+def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
+    """The node's tasks to give up on, as ORPHANED copies."""
+    node = tables.nodes.get(node_id)
+    at = given_up_at(node)
+    if at is None or at > now:
+        return []
+    why = "its node was removed from the swarm" if node is None else "its node has been down for 24 hours"
+    return [
+        Group(node_id, update=[_orphan(task, why, now)])
+        for task in tables.tasks.by("node", node_id)
+        if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
+        # It may run until its lease has run out, and is ended then (controllers/leases).
+        and not task.holds_lease
+        and not (is_away(node) and _is_unreplaced(task, tables))
+    ]
+
+
+def _is_unreplaced(task: Task, tables: ReadTables) -> bool:
+    if not is_set_aside(task):
+        return bool(task.service_id) and task.desired_state <= TaskState.TASK_STATE_COMPLETE
+    return not any(
+        other.desired_state <= TaskState.TASK_STATE_COMPLETE and other.status.state >= TaskState.TASK_STATE_RUNNING
+        for other in tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
+    )
+
+
+def _orphan(task: Task, why: str, now: float) -> Task:
+    given_up = Task()
+    given_up.CopyFrom(task)
+    status = given_up.status
+    status.state = TaskState.TASK_STATE_ORPHANED
+    status.message = why
+    status.timestamp.CopyFrom(timestamp(now))
+    status.applied_at.CopyFrom(timestamp(now))
+    return given_up
+
+
+class Orphans(WatchLoop):
+    """A loop of the leader."""
+
+    name = "orphans"
+    kinds = ("node",)
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        super().__init__(store, clock)
+        self._dirty: set[str] = set()
+        self._alarms: list[tuple[float, str]] = []
+
+    def _begin(self) -> Iterator[None]:
+        self._alarms.clear()
+        self._dirty = {task.node_id for task in self._store.tasks if task.node_id}
+        yield
+
+    def _note(self, events: Iterable[Event]) -> None:
+        for event in events:
+            node, old = event.object, event.old
+            if isinstance(node, Node) and (
+                event.kind == StoreAction.KIND_REMOVE
+                or (isinstance(old, Node) and old.status.state != node.status.state)
+            ):
+                self._dirty.add(node.id)
+
+    def _is_due(self) -> bool:
+        now = self._clock.now()
+        while self._alarms and self._alarms[0][0] <= now:
+            self._dirty.add(heapq.heappop(self._alarms)[1])
+        return bool(self._dirty)
+
+    def _wake_at(self) -> float | None:
+        return self._alarms[0][0] if self._alarms else None
+
+    async def _round(self) -> float:
+        """Give up the tasks whose time has come."""
+        dirty, self._dirty = self._dirty, set()
+        now = self._clock.now()
+        groups: list[Group] = []
+        for node_id in sorted(dirty):
+            at = given_up_at(self._store.nodes.get(node_id))
+            if at is not None and at > now:
+                heapq.heappush(self._alarms, (at, node_id))
+            elif is_away(self._store.nodes.get(node_id)) and at is not None:
+                heapq.heappush(self._alarms, (now + _LOOK_AGAIN, node_id))
+            groups += orphaned(node_id, self._store, now)
+        stale, failed = await commit(self._store, groups)
+        self._dirty |= stale | failed
+        return RETRY_DELAY if failed else 0.0

@@ -1,0 +1,117 @@
+"""When the tasks of a silent node get stand-ins. Pure.
+
+A node that is DOWN may only be cut off, so its tasks stay wanted until `lost_at`. Then they are set aside: unwanted for
+the managers, while their worker is not told to stop them. What becomes of them when the node returns is decided in
+returned.py. docs/failures.md has the times.
+"""
+
+import math
+from datetime import UTC, datetime
+
+from flota.manager.availability import is_given_up, is_restarting
+from flota.manager.clock import seconds
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_job
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.copies import lease_of
+from flota.specs.volumes.writers import awaited_volume
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task
+from flota.v1.task_states import is_set_aside
+from flota.v1.types_pb2 import NodeState, TaskState
+
+# Seconds of silence for tasks that often must not run twice: a single replica, and those of jobs (Swarm's time).
+# Others are lost when their node is DOWN.
+SINGLE_LOST_AFTER = 15.0
+
+
+def has_several_replicas(service: Service) -> bool:
+    """Whether the service is made to run side by side with itself."""
+    return not is_job(service) and (service.spec.HasField("global") or replicas_of(service) > 1)
+
+
+def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
+    """A stand-in would lack this volume's data, or write to it beside the task.
+
+    Unless the service has a lost-after, and no lease: a task with a lease is ended by controllers/leases.
+    """
+    mount = awaited_volume(service.spec, cluster.spec if cluster is not None else None)
+    is_leased = lease_of(service.spec.task.container.mounts) > 0
+    return mount.source if mount is not None and (is_leased or not service.spec.lost_after.ByteSize()) else ""
+
+
+def lost_after(service: Service, cluster: Cluster | None) -> float:
+    """Seconds of silence after which the service's tasks get stand-ins; infinite for never."""
+    if _awaited_volume(service, cluster):
+        return math.inf
+    for asked in (service.spec.lost_after, *((cluster.spec.lost_after,) if cluster is not None else ())):
+        if asked.never:
+            return math.inf
+        if asked.HasField("duration"):
+            return float(asked.duration.ToNanoseconds() / 1e9)
+    return 0.0 if has_several_replicas(service) else SINGLE_LOST_AFTER
+
+
+def is_away(node: Node | None) -> bool:
+    """Whether the node's containers may run on although it does not answer.
+
+    Not if it left the swarm or was drained since: with that an operator says that its tasks shall go elsewhere.
+    """
+    if node is None or node.status.state == NodeState.NODE_STATE_READY:
+        return False
+    silent = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
+    return (silent or is_restarting(node)) and not is_given_up(node)
+
+
+def may_run(task: Task) -> bool:
+    """Whether the task's program may have been started, and is not known to have ended."""
+    state = task.status.state
+    return TaskState.TASK_STATE_ASSIGNED <= state <= TaskState.TASK_STATE_RUNNING and (
+        task.desired_state > TaskState.TASK_STATE_READY
+    )
+
+
+def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
+    """When the service's tasks on a node that is away get stand-ins (wall seconds; may be infinite)."""
+    status = node.status
+    if status.state != NodeState.NODE_STATE_DOWN:
+        # It is DOWN first.
+        return math.inf
+    return max(seconds(status.silent_since) + lost_after(service, cluster), seconds(status.replace_after))
+
+
+def set_aside(stopped: Task, before: Task) -> None:
+    """Keep `stopped`, a copy of `before` that is no longer wanted, from being told to stop."""
+    if may_run(before):
+        stopped.set_aside.desired_state = before.desired_state
+
+
+def waiting_in_words(task: Task, service: Service | None, node: Node | None, cluster: Cluster | None) -> str:
+    """For people: what a task of a silent node waits for; empty for all others."""
+    if node is None or service is None or not may_run(task):
+        return ""
+    name = node.description.hostname or node.id
+    if is_set_aside(task):
+        if node.status.state == NodeState.NODE_STATE_READY:
+            return f"{name} is back: the task runs on or stops when its state is known"
+        return f"{name} is silent: the task may still run, and is not stopped unless another serves in its place"
+    if not is_away(node):
+        return ""
+    if is_restarting(node):
+        return f"flota on {name} is stopped or restarts: waiting for it until {_time(seconds(node.status.back_by))}"
+    at = lost_at(service, node, cluster)
+    if lease := lease_of(task.spec.container.mounts):
+        return f"{name} is silent: the task is replaced when its lease of {lease:g} s has run out"
+    if volume := _awaited_volume(service, cluster):
+        return (
+            f"{name} is silent: waiting for it, as the task is the only writer of volume {expand(volume, task, node)}"
+        )
+    if at == math.inf:
+        how = "removed, or made active and drained again" if node.status.drained_before else "drained or removed"
+        return f"{name} is silent: no stand-in until the node is {how} (lost-after is never)"
+    if task.desired_state > TaskState.TASK_STATE_COMPLETE:
+        return f"{name} is silent: the task counts as stopped from {_time(at)}"
+    return f"{name} is silent: the task counts as lost from {_time(at)}"
+
+
+def _time(at: float) -> str:
+    return datetime.fromtimestamp(min(at, 2.0**37), UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

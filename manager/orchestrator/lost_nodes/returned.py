@@ -1,0 +1,190 @@
+"""What becomes of tasks that were set aside (lost_nodes/replacing.py) when their node returns. Pure.
+
+Nothing is decided before the worker has said how the task is: its machine may have lost power. Then a task that nothing
+has replaced runs on, and a job that has succeeded is complete. If a stand-in serves as well, one of the two is stopped.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.availability import is_restarting, is_unsteady
+from flota.manager.changes import Group
+from flota.manager.clock import seconds, timestamp
+from flota.manager.orchestrator.decision_log import short
+from flota.manager.orchestrator.leaving import is_moved, starts_first
+from flota.manager.orchestrator.lost_nodes.replacing import has_several_replicas
+from flota.manager.orchestrator.slots import Decision, World
+from flota.manager.orchestrator.tasks import is_gone, is_heard, must_leave, wanted
+from flota.specs.constraints import node_fits
+from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.types_pb2 import Mount, NodeState, TaskState
+
+# Seconds after a node's return at which a task counts as unchanged. Workers of release 0.1.0 report only changes.
+_REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
+_REPORTS_ONLY_CHANGES = "0.1.0"
+# Seconds between looks at a stand-in's node that is about to be READY or DOWN.
+_LOOK_AGAIN = 0.25
+# Seconds after the return of an unsteady node for which a stand-in that is starting is waited for.
+_STARTED_WITHIN = 30.0
+_RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
+
+
+def to_decide(service: Service, tasks: Iterable[Task], world: World) -> list[Task]:
+    """Those of the service's tasks that are set aside, except those that only wait for their node."""
+    return [
+        task
+        for task in tasks
+        if is_set_aside(task) and (is_terminal(task) or is_idle(service) or not is_gone(task, world.node(task.node_id)))
+    ]
+
+
+def decide(service: Service, tasks: Iterable[Task], world: World) -> Decision:
+    """What to write for the tasks of `to_decide`; one task of a slot at a time."""
+    decision = Decision()
+    decided: set[int | str] = set()
+    for task in tasks:
+        if place_of(task) not in decided:
+            changed = _settle(service, task, world, decision)
+            if changed:
+                decided.add(place_of(task))
+                decision.groups.append(Group(service.id, update=[*changed]))
+    return decision
+
+
+def _settle(service: Service, task: Task, world: World, decision: Decision) -> list[Task]:
+    if is_idle(service):
+        released = wanted(task, _SHUTDOWN, world.now, "the service was stopped, or sleeps", STOP)
+        released.ClearField("set_aside")
+        return [released]
+    node = world.node(task.node_id)
+    others = [
+        other
+        for other in world.in_slot(service.id, place_of(task))
+        if other.desired_state <= TaskState.TASK_STATE_COMPLETE and other.job_iteration == task.job_iteration
+    ]
+    if has_done_its_work(service, task) and not is_outdated(service, task, node):
+        return _resume(task, others, world, "has succeeded while its node was silent")
+    if node is None or is_terminal(task):
+        return [_release(task, world, "")]
+    if not _is_reported(task, node, world, decision):
+        # No worker knows of these yet: they wait for the outcome.
+        return [
+            wanted(other, TaskState.TASK_STATE_READY, world.now)
+            for other in others
+            if other.status.state < TaskState.TASK_STATE_ASSIGNED and other.desired_state >= _RUNNING
+        ]
+    if must_leave(node) or not node_fits(task.spec.placement.constraints, node):
+        if _waits_to_be_moved(service, task, others, world):
+            return _resume(task, others, world, "runs on until it can be moved: its node is back")
+        return [_release(task, world, "its node is back, but does not take the task any longer")]
+    return _choose(service, task, node, others, world, decision)
+
+
+def _waits_to_be_moved(service: Service, task: Task, others: list[Task], world: World) -> bool:
+    """Whether a task that has to leave its node would still run there, had the node not been silent."""
+    if any(_serves(other, world) for other in others):
+        return False
+    if not starts_first(service) and any(other.status.state >= TaskState.TASK_STATE_ASSIGNED for other in others):
+        return False
+    return is_moved(service, wanted(task, task.set_aside.desired_state, world.now), world.tables)
+
+
+def _choose(
+    service: Service, task: Task, node: Node, others: list[Task], world: World, decision: Decision
+) -> list[Task]:
+    """Keep the task, which has not ended, or the others that are wanted in its slot."""
+    if any(other.status.state == TaskState.TASK_STATE_COMPLETE for other in others) and is_job(service):
+        return [_release(task, world, "its node is back, and a stand-in has done its work")]
+    serving = next((other for other in others if _serves(other, world)), None)
+    if serving is not None:
+        if why := _why_stand_in_stays(service, task, node, serving, world):
+            if _is_in_doubt(world.node(serving.node_id)):
+                decision.wake(world.now + _LOOK_AGAIN)
+                return []
+            return [_release(task, world, f"{short(serving.id)} serves in its place and stays: {why}")]
+    elif has_several_replicas(service) and is_unsteady(node, world.now) and any(map(_is_starting, others)):
+        until = seconds(node.status.since) + _STARTED_WITHIN
+        if until > world.now:
+            decision.wake(until)
+            return []
+    return _resume(task, others, world, "runs on: its node is back")
+
+
+def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bool:
+    if node.status.state != NodeState.NODE_STATE_READY:
+        return False
+    is_old = node.description.engine.version == _REPORTS_ONLY_CHANGES
+    at = seconds(node.status.since) + (_CHANGES_WITHIN if is_old else _REPORTED_WITHIN)
+    if _is_confirmed(task, node) or at <= world.now:
+        return True
+    decision.wake(at)
+    return False
+
+
+def _is_confirmed(task: Task, node: Node) -> bool:
+    """Whether its worker has reported the task since the node returned."""
+    return task.set_aside.HasField("reported_at") and seconds(task.set_aside.reported_at) >= seconds(node.status.since)
+
+
+def _serves(task: Task, world: World) -> bool:
+    node = world.node(task.node_id)
+    return _is_healthy(task) and node is not None and node.status.state != NodeState.NODE_STATE_DOWN
+
+
+def _is_in_doubt(node: Node | None) -> bool:
+    """Whether the node may be dead although it is not DOWN yet: a new leader has not heard of it, say."""
+    return node is not None and not is_heard(node) and not is_restarting(node)
+
+
+def _is_healthy(task: Task) -> bool:
+    return task.status.state == _RUNNING and not task.status.container.unhealthy
+
+
+def _is_starting(task: Task) -> bool:
+    return task.desired_state == _RUNNING and TaskState.TASK_STATE_ASSIGNED <= task.status.state < _RUNNING
+
+
+def _why_stand_in_stays(service: Service, task: Task, node: Node, stand_in: Task, world: World) -> str:
+    """Empty if the original stays: that restores the service's spread, and keeps a job's work and a node's data."""
+    if not _is_healthy(task) or not _is_confirmed(task, node):
+        return "this one is not known to be ready"
+    if is_outdated(service, task, node) and task.spec_version != stand_in.spec_version:
+        return "it is newer"
+    if stand_in.meta.created_at.ToNanoseconds() < task.meta.created_at.ToNanoseconds():
+        # This task is a stand-in itself, and the original has returned before it.
+        return "it was there first"
+    several = has_several_replicas(service)
+    if is_job(service) or (not several and _writes_to_its_node(task)):
+        return ""
+    if is_unsteady(node, world.now):
+        return "this one's node was lost again and again"
+    return "" if several else "it has the clients"
+
+
+def _writes_to_its_node(task: Task) -> bool:
+    return any(
+        mount.type in (Mount.TYPE_BIND, Mount.TYPE_VOLUME) and not mount.read_only
+        for mount in task.spec.container.mounts
+    )
+
+
+def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task]:
+    resumed = wanted(task, task.set_aside.desired_state, world.now, why)
+    resumed.ClearField("set_aside")
+    resumed.on_trial = False
+    resumed.resumed_at.CopyFrom(timestamp(world.now))
+    return [resumed, *(_withdraw(other, f"not needed: {short(task.id)} {why}", world) for other in others)]
+
+
+def _withdraw(stand_in: Task, why: str, world: World) -> Task:
+    """One that never started is of no interest as history."""
+    started = stand_in.status.state >= TaskState.TASK_STATE_STARTING
+    return wanted(stand_in, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
+
+
+def _release(task: Task, world: World, why: str) -> Task:
+    """A copy whose worker is told to stop it."""
+    released = wanted(task, _SHUTDOWN, world.now, why)
+    released.ClearField("set_aside")
+    return released

@@ -1,0 +1,1 @@
+"""Moves tasks between nodes so that services are spread evenly."""

@@ -1,0 +1,190 @@
+"""Moves running tasks to other nodes, in their service's update order and at its pace.
+
+Moves for drains and evictions begin here (leaving.py says which), those of a rebalance in rebalance/loop.py. The new
+task (`Task.moves`) is on standby until it has a node and its turn has come: at most `parallelism` slots are changing at
+a time, by a move or by an update, and each counts for `delay` after its new task runs.
+
+- stop-first: the old task is told to stop, and the restart rules start the new one when it has.
+- start-first: the new task starts, and the old one stops when that has started (started.py). If the new one fails, the
+  old one runs on: a drain or an eviction tries again after the restart delay, a rebalance does not.
+
+Pure. Only replicated services move: a global service's task belongs to its node. (Docker's drain stops all tasks at
+once, moby#34139.)
+"""
+
+import math
+
+from flota.manager.changes import Group
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.decision_log import MOVE, short
+from flota.manager.orchestrator.leaving import is_moved, starts_first
+from flota.manager.orchestrator.own_spec import awaits_gate
+from flota.manager.orchestrator.restart import (
+    ended_by_itself,
+    ran_for,
+    schedule,
+    stopped_at,
+    succeed,
+    why_ended,
+)
+from flota.manager.orchestrator.slots import Decision, Slot, World, drop, has_ended, successor_of
+from flota.manager.orchestrator.started import monitor_of, ran_since, started_at
+from flota.manager.orchestrator.tasks import has_no_room, wanted
+from flota.manager.orchestrator.update import standby
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.update_status import has_failed, is_paused, is_under_way
+from flota.specs.services.restart_policy import STABLE_AFTER
+from flota.specs.services.service_tasks import is_outdated
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import TaskState
+
+_READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
+
+
+def pair_of(slot: Slot) -> tuple[Task, Task] | None:
+    """The task that is being moved and still wanted, and the one that takes its place; None when there is none."""
+    for new in slot.live:
+        if new.moves and new.desired_state <= _RUNNING:
+            for old in slot.live:
+                if old.id == new.replaces and old.desired_state == _RUNNING and not is_terminal(old):
+                    return old, new
+    return None
+
+
+def failed_to_move(task: Task, since: float) -> bool:
+    """Whether the task was moved to its node and failed there at once, after `since` (wall seconds)."""
+    failed = task.moves and ended_by_itself(task) and task.status.state != TaskState.TASK_STATE_COMPLETE
+    return failed and (ran_for(task) or 0.0) < STABLE_AFTER and stopped_at(task) > since
+
+
+def advance(service: Service, live: list[Slot], world: World, decision: Decision) -> list[Slot]:
+    """Begin, continue and finish moves. Returns the slots that this decision leaves unchanged."""
+    pairs = [(slot, pair) for slot in live if len(slot.live) > 1 and (pair := pair_of(slot)) is not None]
+    paired = {slot.key for slot, _ in pairs}
+    leaving = [
+        (slot, task)
+        for slot in live
+        for task in slot.live
+        if slot.key not in paired
+        and is_moved(service, task, world.tables)
+        and not awaits_gate(service, task, world.tables)
+    ]
+    groups = {
+        slot.key: drop(service, [task], _SHUTDOWN, world, f"the move is off: {task.status.error}", MOVE)
+        for slot in live
+        for task in slot.live
+        # The one node that it was meant for cannot take it after all.
+        if task.moves and task.node_id and has_no_room(task)
+    }
+    if pairs or leaving:
+        plan = Plan.of(service)
+        free = (plan.parallelism or math.inf) - sum(is_changing(service, slot, plan, world, decision) for slot in live)
+        for slot, (old, new) in pairs:
+            if slot.key not in groups:
+                may_go = free > 0 or _cannot_wait(old, world)
+                groups[slot.key] = _continue(service, slot, old, new, may_go, world, decision)
+                # One that the scheduler has yet to look at will want its turn in a moment.
+                free -= new.standby and (standby.has_place(new) or not has_no_room(new))
+        for slot, old in leaving:
+            if len(slot.live) > 1:
+                groups[slot.key] = _clear_the_way(service, slot, old, world)
+            elif free > 0 or _cannot_wait(old, world):
+                free -= 1
+                groups[slot.key] = [begin(service, old, world, "", _why(service, old, world))]
+    decision.groups += [group for some in groups.values() for group in some]
+    return [slot for slot in live if not groups.get(slot.key)]
+
+
+def begin(service: Service, old: Task, world: World, node_id: str, why: str) -> Group:
+    """Make the task that takes the place of `old`: on a given node, or ("") wherever there is room."""
+    new = successor_of(service, old.slot, old, world, _READY, node_id, why, MOVE)
+    succeed(new, old)
+    new.moves = True
+    new.on_trial = starts_first(service)
+    new.standby = starts_first(service) or standby.is_known_to_all(world)
+    return Group(service.id, create=[new], update=[] if new.standby else [wanted(old, _SHUTDOWN, world.now, why, MOVE)])
+
+
+def is_changing(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> bool:
+    """Whether the slot counts against parallelism: a move, or the update in progress, has begun and is not over."""
+    for task in slot.live:
+        if task.desired_state > _RUNNING or not (task.moves or (task.replaces and is_under_way(service))):
+            continue
+        if task.standby:
+            if not task.moves and (standby.has_place(task) or not has_no_room(task)):
+                return True
+        elif task.status.state != _RUNNING:
+            if not has_no_room(task) or task.room_after:
+                return True
+        elif task.on_trial:
+            return True
+        elif (calm := ran_since(task) + plan.delay) > world.now:
+            decision.wake(calm)
+            return True
+    return False
+
+
+def _cannot_wait(old: Task, world: World) -> bool:
+    node = world.node(old.node_id)
+    return node is not None and node.description.shutting_down
+
+
+def _why(service: Service, old: Task, world: World) -> str:
+    node = world.node(old.node_id)
+    name = node.description.hostname or node.id if node is not None else old.node_id
+    cause = f"on {name}: {old.evicted}" if old.evicted else f"{name} is drained"
+    return f"{cause}: starts {'before' if starts_first(service) else 'after'} {short(old.id)} stops"
+
+
+def _clear_the_way(service: Service, slot: Slot, old: Task, world: World) -> list[Group]:
+    """An update has a second task in the slot. It ends what it began, unless it has failed, or is held without room."""
+    tried = [task for task in slot.live if task is not old]
+    if not (has_failed(service) or service.gate.stage) and not (is_paused(service) and all(map(has_no_room, tried))):
+        return []
+    return drop(service, tried, _SHUTDOWN, world, f"its update is paused, and {short(old.id)} has to move", MOVE)
+
+
+def _continue(
+    service: Service, slot: Slot, old: Task, new: Task, may_go: bool, world: World, decision: Decision
+) -> list[Group]:
+    needed = is_moved(service, old, world.tables)
+    if has_ended(old, world) and not needed:
+        # Lost, or to be stopped at once: the restart rules see that its successor is there already.
+        return []
+    if has_ended(new, world):
+        return [_give_up(service, slot, old, new, needed, world)]
+    if new.spec != old.spec and is_outdated(service, new, world.node(new.node_id)):
+        return drop(service, [new], _SHUTDOWN, world, "its spec is outdated", MOVE)
+    if not needed and new.standby and not standby.has_place(new) and not new.node_id:
+        return drop(service, [new], _SHUTDOWN, world, f"the move is off: {short(old.id)} may stay", MOVE)
+    handed_over = [standby.hand_over(service, new, [old], world, f"moved: {short(new.id)} takes its place", MOVE)]
+    if new.desired_state == _RUNNING:
+        started = started_at(new, monitor_of(service.spec.update))
+        if started is not None and started > world.now:
+            decision.wake(started)
+        return handed_over if started is not None and started <= world.now else []
+    if seconds(new.not_before) > world.now:
+        decision.wake(seconds(new.not_before))
+        return []
+    if not may_go or not standby.has_place(new):
+        return []
+    if new.on_trial and not new.room_after:
+        return [Group(service.id, update=[wanted(new, _RUNNING, world.now)])]
+    return [] if standby.awaits_images(new, [old]) and not _cannot_wait(old, world) else handed_over
+
+
+def _give_up(service: Service, slot: Slot, old: Task, new: Task, needed: bool, world: World) -> Group:
+    why = f"the move failed: it {why_ended(new, world.node(new.node_id))}"
+    group = Group(service.id, update=[wanted(new, _SHUTDOWN, world.now, why, MOVE)])
+    if needed:
+        group.create += begin(service, old, world, "", f"again, as {short(new.id)} failed").create
+        [again] = group.create
+        again.ClearField("restarts")
+        schedule(again, new, world.node(new.node_id), world.now, slot.tasks)
+        again.replaces = old.id
+        again.moves = again.standby = True
+        # The slot's task runs all the while: no restart attempt is used up.
+        again.restarts.attempts = old.restarts.attempts
+        again.restarts.recent[:] = old.restarts.recent
+    return group

@@ -1,0 +1,170 @@
+"""The canary: tasks of a new version beside the replicas, which get a share of the front door's requests. Pure.
+
+A step waits until its canaries have started, and then counts requests for its time (controllers/load.py stores them).
+A canary that is worse than the old version, crashes or does not start rolls the update back.
+"""
+
+import math
+from itertools import chain, count, islice
+
+from flota.manager.changes import Group
+from flota.manager.clock import seconds, timestamp
+from flota.manager.orchestrator.decision_log import UPDATE
+from flota.manager.orchestrator.restart import ended_by_itself, why_ended
+from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.slots import Decision, World, drop, fresh, has_ended
+from flota.manager.orchestrator.started import started_at
+from flota.manager.orchestrator.tasks import is_heard, serves, trusted
+from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.specs.rollout.canaries import comparison, fault_of, min_requests
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_outdated
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.releases_pb2 import CanaryConfig, Gate
+from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted, slot_name
+from flota.v1.types_pb2 import TaskState
+
+# Seconds between looks at a canary whose node is about to be READY or DOWN.
+_LOOK_AGAIN = 1.0
+
+
+def advance(service: Service, world: World, decision: Decision) -> Service:
+    """Start, judge or end the present step; returns the service as it is to be."""
+    gate, config = service.gate, service.spec.canary
+    tasks = world.tables.tasks.by("service", service.id)
+    if gate.step >= len(config.steps):
+        return gate_status.opened(service, "the canary's steps were removed", world.now)
+    # A service that wakes or starts gets its replicas, of the old version, by this very decision.
+    made = (task for group in decision.groups for task in group.create if isinstance(task, Task))
+    old = (task for task in chain(tasks, made) if is_replica(task) and is_wanted(task))
+    if not any(is_outdated(service, task, world.node(task.node_id)) for task in old):
+        # There is no other version to compare with.
+        return gate_status.opened(service, "", world.now)
+    own = [task for task in tasks if is_canary(task) and task.gate_attempt == gate.attempt]
+    for task in own:
+        if ended_by_itself(task) or task.status.container.local_restarts:
+            how = why_ended(task, world.node(task.node_id)) if ended_by_itself(task) else task.status.message
+            return _fail(service, f"task {_name(task)} {how}", task.id, world)
+    live = [task for task in own if is_wanted(task) and _is_of_use(service, task, world)]
+    if gate.HasField("counted_since") and (fault := fault_of(gate, config, at_end=False)):
+        return _fail(service, f"the canary is worse: {fault}", live[0].id if live else "", world)
+    needed = math.ceil(replicas_of(service) * config.steps[gate.step].percent / 100) or 1
+    ready = [task for task in live if _is_ready(task, world)]
+    if len(ready) < (1 if gate.HasField("counted_since") else needed):
+        changed = _wait_for_tasks(service, [task for task in live if task not in ready], world, decision)
+    else:
+        changed = _count_requests(service, ready[0].id, world, decision)
+    if _is_open_for_canaries(changed):
+        _start(service, live, needed, world, decision)
+    return changed
+
+
+def tidy(service: Service, world: World, decision: Decision) -> None:
+    """Stop the canaries that are of no use. Those of a failed attempt stay as history, for their logs."""
+    is_current = _is_open_for_canaries(service)
+    has_failed = bool(service.update_status.failure)
+    for task in world.tables.tasks.by("service", service.id):
+        if not is_canary(task):
+            continue
+        if task.gate_attempt != service.gate.attempt or not (is_current or has_failed):
+            decision.groups += drop(service, [task], TaskState.TASK_STATE_REMOVE, world, "its canary is over", UPDATE)
+        elif not is_current or not _is_of_use(service, task, world):
+            why = "it cannot go on as a canary" if is_current else "its update has ended"
+            decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, why, UPDATE)
+
+
+def _is_open_for_canaries(service: Service) -> bool:
+    return service.gate.stage == Gate.STAGE_CANARY and not update_status.has_failed(service)
+
+
+def _is_of_use(service: Service, task: Task, world: World) -> bool:
+    return not has_ended(task, world) and not is_outdated(service, task, world.node(task.node_id))
+
+
+def _is_ready(task: Task, world: World) -> bool:
+    return serves(task) and not (task.on_trial or task.status.unready) and is_heard(world.node(task.node_id))
+
+
+def _start(service: Service, live: list[Task], needed: int, world: World, decision: Decision) -> None:
+    """Make the missing canaries, and send requests to those that have started."""
+    free = (slot for slot in count(CANARY_SLOTS + 1) if not world.in_slot(service.id, slot))
+    for slot in islice(free, max(0, needed - len(live))):
+        task = fresh(service, slot, world, TaskState.TASK_STATE_RUNNING, why="tries the new version", by=UPDATE)
+        task.gate_attempt, task.on_trial, task.measured = service.gate.attempt, True, False
+        decision.groups.append(Group(service.id, create=[task]))
+    for task in live:
+        if task.node_id and not is_heard(world.node(task.node_id)):
+            decision.wake(world.now + _LOOK_AGAIN)
+        if task.on_trial and (at := started_at(task, Plan.of(service).trial)) is not None:
+            if at <= world.now:
+                decision.groups.append(Group(service.id, update=[trusted(task, world.now)]))
+            decision.wake(at)
+
+
+def _wait_for_tasks(service: Service, starting: list[Task], world: World, decision: Decision) -> Service:
+    gate, plan = service.gate, Plan.of(service)
+    if not gate.HasField("counted_since"):
+        service = gate_status.telling(service, f"{_step(service)}: its tasks start", world.now)
+    if not starting or update_status.is_paused(service):
+        return service
+    # One that takes the place of a lost canary gets the whole time.
+    last = max(starting, key=lambda task: seconds(task.meta.created_at))
+    since = max(seconds(gate.since), seconds(last.meta.created_at))
+    if not is_overdue(service, since, plan.deadline + plan.trial, world, decision):
+        return service
+    note = last.status.error or last.status.message
+    return _fail(service, f"task {_name(last)} was not ready within {duration(plan.deadline)}: {note}", last.id, world)
+
+
+def _count_requests(service: Service, task_id: str, world: World, decision: Decision) -> Service:
+    step, name = service.spec.canary.steps[service.gate.step], service.spec.annotations.name
+    time = step.duration.ToNanoseconds() / 1e9
+    if not service.gate.HasField("counted_since"):
+        service = _with_share(service, step.percent, world.now)
+    until = f"for {duration(time)}" if time else f"until: flota service promote {name}"
+    service = gate_status.telling(service, f"{_step(service)} gets {step.percent} % of the requests {until}", world.now)
+    if not time or update_status.is_paused(service):
+        return service
+    if (end := seconds(service.gate.counted_since) + time) > world.now:
+        decision.wake(end)
+        return service
+    return _end_step(service, task_id, world)
+
+
+def _with_share(service: Service, percent: int, now: float) -> Service:
+    changed = Service()
+    changed.CopyFrom(service)
+    changed.gate.percent = percent
+    changed.gate.counted_since.CopyFrom(timestamp(now))
+    changed.gate.ClearField("canary")
+    changed.gate.ClearField("baseline")
+    return changed
+
+
+def _end_step(service: Service, task_id: str, world: World) -> Service:
+    gate, config = service.gate, service.spec.canary
+    if fault := fault_of(gate, config, at_end=True):
+        return _fail(service, f"the canary is worse: {fault}", task_id, world)
+    verdict = f"{_step(service)} passed: {comparison(gate)}"
+    if gate.canary.requests < min_requests(config):
+        verdict = f"too few requests to judge the canary: {gate.canary.requests:,} of {min_requests(config):,}"
+        if config.too_few == CanaryConfig.TOO_FEW_ROLLBACK:
+            return _fail(service, verdict, "", world)
+        if config.too_few != CanaryConfig.TOO_FEW_CONTINUE:
+            return gate_status.failed(service, verdict, "", None, world.now)
+    return gate_status.at_step(service, gate.step + 1, verdict, world.now)
+
+
+def _fail(service: Service, failure: str, task_id: str, world: World) -> Service:
+    return gate_status.failed(service, failure, task_id, world.rollback_refusal(service), world.now)
+
+
+def _step(service: Service) -> str:
+    steps = len(service.spec.canary.steps)
+    return f"step {service.gate.step + 1} of {steps} of the canary" if steps > 1 else "the canary"
+
+
+def _name(task: Task) -> str:
+    return f"{task.service_annotations.name}.{slot_name(task.slot)}"

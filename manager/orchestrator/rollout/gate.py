@@ -1,0 +1,54 @@
+"""Takes a new version through its service's gate (gate_status.py), and removes the tasks that did it. Pure."""
+
+from flota.manager.changes import Group
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.rollout import canary, gate_status, release_command
+from flota.manager.orchestrator.slots import Decision, World
+from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.stalls import stall_for_others
+from flota.manager.orchestrator.update.verdicts import is_overdue
+from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
+from flota.v1.task_states import is_replica, is_wanted
+
+
+def decide(service: Service, world: World, decision: Decision) -> None:
+    """Add to `decision` what the gate needs next."""
+    if not service.HasField("gate"):
+        return
+    changed = service
+    if gate_status.is_closed(service) and not update_status.has_failed(service):
+        changed = _advance(_begun(service, world), world, decision)
+    if changed is not service:
+        decision.groups.insert(0, Group(service.id, update=[changed]))
+    release_command.tidy(changed, world, decision)
+    canary.tidy(changed, world, decision)
+
+
+def _begun(service: Service, world: World) -> Service:
+    is_begun = update_status.is_under_way(service) or update_status.is_paused(service)
+    if is_begun and service.gate.HasField("since"):
+        return service
+    changed = Service()
+    changed.CopyFrom(service if is_begun else update_status.begun(service, "update in progress", world.now))
+    changed.gate.since.CopyFrom(timestamp(world.now))
+    # After `service stop` or `restart` there are other canaries: their step has its whole time.
+    changed.gate.ClearField("counted_since")
+    return changed
+
+
+def _advance(service: Service, world: World, decision: Decision) -> Service:
+    if world.held and not release_command.has_begun(service, world) and not service.gate.HasField("counted_since"):
+        service = gate_status.telling(service, f"waits for {world.held}", world.now)
+        stall = stall_for_others(service, Plan.of(service), world)
+        if is_overdue(service, stall.since, stall.limit, world, decision) and not update_status.is_paused(service):
+            return release_command.fail(service, stall.reason, "", world)
+        return service
+    stage = release_command if service.gate.stage == Gate.STAGE_RELEASE else canary
+    changed: Service = stage.advance(service, world, decision)
+    has_tasks = any(is_replica(task) and is_wanted(task) for task in world.tables.tasks.by("service", service.id))
+    if not gate_status.is_closed(changed) and not has_tasks:
+        # A new service has no update: its first tasks are made as usual.
+        return update_status.without_tasks(changed, world.now)
+    return changed

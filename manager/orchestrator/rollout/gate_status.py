@@ -1,0 +1,108 @@
+"""The states of a service's gate and the steps between them. Each step gives a changed copy of the service. Pure.
+
+A new version passes the gate before its update begins: first the release command (rollout/release_command.py), then the
+canary (canary.py). Meanwhile the service's update counts as under way, and its replicas keep the old version.
+"""
+
+import hashlib
+
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.decision_log import UPDATE, note
+from flota.manager.orchestrator.update import update_status
+from flota.specs.services.service_tasks import comparable, is_another
+from flota.v1.objects_pb2 import Service
+from flota.v1.releases_pb2 import Gate
+from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
+
+# More than the revisions that a service or a stack keeps.
+_MOST_UNPASSED = 20
+
+
+def is_closed(service: Service) -> bool:
+    """Whether the service's present version has yet to pass."""
+    return service.gate.stage != Gate.STAGE_OPEN
+
+
+def is_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether tasks must be replaced for more than a restart."""
+    restarted = TaskSpec()
+    restarted.CopyFrom(old.task)
+    restarted.force_update = new.task.force_update
+    return is_another(restarted, new.task)
+
+
+def close(service: Service) -> None:
+    """For a service that is being given a new version: that has to pass what its spec asks for."""
+    spec = service.spec
+    stage = Gate.STAGE_RELEASE if spec.release.command else Gate.STAGE_CANARY if spec.canary.steps else Gate.STAGE_OPEN
+    if not stage and not service.HasField("gate"):
+        return
+    digest, unpassed = _digest(spec), _other_unpassed(service)
+    # An update may return to the version that the replicas still have.
+    is_previous = service.HasField("previous_spec") and _digest(service.previous_spec) == digest
+    if stage and (not is_previous or digest in service.gate.unpassed):
+        unpassed.append(digest)
+    service.gate.CopyFrom(Gate(stage=stage, attempt=service.gate.attempt + 1, unpassed=unpassed[-_MOST_UNPASSED:]))
+
+
+def has_not_passed(service: Service, spec: ServiceSpec) -> bool:
+    """Whether the version in `spec` came to the service's gate, and failed or was given up there, or still waits."""
+    return bool(service.gate.unpassed) and _digest(spec) in service.gate.unpassed
+
+
+def _other_unpassed(service: Service) -> list[str]:
+    own = _digest(service.spec)
+    return [digest for digest in service.gate.unpassed if digest != own]
+
+
+def _digest(spec: ServiceSpec) -> str:
+    """The same for a version when it comes back: with secrets that were made anew, or after a restart."""
+    task = comparable(spec.task, spec.task)
+    task.force_update = 0
+    for secret in task.container.secrets:
+        secret.secret_id = ""
+    for config in task.container.configs:
+        config.config_id = ""
+    return hashlib.sha256(task.SerializeToString(deterministic=True)).hexdigest()[:16]
+
+
+def at_step(service: Service, step: int, verdict: str, now: float) -> Service:
+    """Go on to this step of the canary; the gate opens if there is none."""
+    changed = Service()
+    changed.CopyFrom(service)
+    gate = changed.gate
+    if verdict:
+        gate.verdict = verdict
+        note(changed, UPDATE, verdict, now)
+    if step >= len(service.spec.canary.steps):
+        gate.stage, gate.percent = Gate.STAGE_OPEN, 0
+        gate.unpassed[:] = _other_unpassed(service)
+        # The update's deadlines count from here.
+        changed.update_status.resumed_at.CopyFrom(timestamp(now))
+    else:
+        gate.stage, gate.step = Gate.STAGE_CANARY, step
+        gate.since.CopyFrom(timestamp(now))
+        gate.ClearField("counted_since")
+    return changed
+
+
+def opened(service: Service, verdict: str, now: float) -> Service:
+    """The update may begin."""
+    return at_step(service, len(service.spec.canary.steps), verdict, now)
+
+
+def telling(service: Service, message: str, now: float) -> Service:
+    """With this as the message of its update, unless a user holds that."""
+    if update_status.is_paused(service) or service.update_status.message == message:
+        return service
+    return update_status.with_message(service, message, now)
+
+
+def failed(service: Service, failure: str, task_id: str, refusal: str | None, now: float) -> Service:
+    """The update is rolled back, or paused if `refusal` is None or says why it cannot be."""
+    if update_status.is_paused(service):
+        service = update_status.resumed(service, now)
+    because = f"before any task was replaced: {failure}" + (f"; it cannot be rolled back: {refusal}" if refusal else "")
+    changed = update_status.failed(service, because, failure, task_id, now, roll_back=refusal == "")
+    changed.gate.verdict, changed.gate.percent = failure, 0
+    return changed

@@ -1,0 +1,131 @@
+"""The release command: one task for each new version, which must succeed before the update begins. Pure.
+
+It may be a migration of a database. So it is never started twice for one attempt, never runs beside another one, and is
+stopped only by its time limit, or with its service.
+"""
+
+from flota.manager.availability import is_given_up
+from flota.manager.changes import Group
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.decision_log import UPDATE
+from flota.manager.orchestrator.restart import why_ended
+from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.slots import Decision, World, drop, fresh
+from flota.manager.orchestrator.tasks import is_heard
+from flota.manager.orchestrator.update import update_status
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.specs.constraints import affinities_of
+from flota.specs.services.service_tasks import was_stopped_with_its_service
+from flota.v1.network_options import STABLE_ADDRESS_OPTION
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import RELEASE_SLOT, is_terminal
+from flota.v1.types_pb2 import HealthConfig, Mount, NodeState, RestartPolicy, TaskState, UpdateConfig
+
+TIMEOUT = 300.0
+_COMPLETE = TaskState.TASK_STATE_COMPLETE
+
+
+def has_begun(service: Service, world: World) -> bool:
+    """Whether the present attempt has its task."""
+    return _task_of(service, world) is not None
+
+
+def advance(service: Service, world: World, decision: Decision) -> Service:
+    """Start the command, or judge it; returns the service as it is to be."""
+    task = _task_of(service, world)
+    if task is not None and task.status.state == _COMPLETE:
+        return gate_status.at_step(service, 0, "the release command succeeded", world.now)
+    if task is not None:
+        fault = _fault_of(service, task, world, decision)
+        return fail(service, f"the release command {fault}", task.id, world) if fault else service
+    if not service.spec.release.command:
+        return gate_status.at_step(service, 0, "the release command was removed", world.now)
+    if update_status.is_paused(service):
+        return service
+    if any(_may_run(one, world) for one in world.in_slot(service.id, RELEASE_SLOT)):
+        service = gate_status.telling(service, "waits for the end of the release command before", world.now)
+        limit = Plan.of(service).deadline + _timeout(service)
+        if is_overdue(service, seconds(service.gate.since), limit, world, decision):
+            return fail(service, f"the release command before has not ended within {duration(limit)}", "", world)
+        return service
+    decision.groups.append(Group(service.id, create=[_new_task(service, world)]))
+    return gate_status.telling(service, "the release command runs", world.now)
+
+
+def fail(service: Service, failure: str, task_id: str, world: World) -> Service:
+    """The update ends by its failure action, but never goes on."""
+    rolls_back = Plan.of(service).action == UpdateConfig.FAILURE_ACTION_ROLLBACK
+    refusal = world.rollback_refusal(service) if rolls_back else None
+    return gate_status.failed(service, failure, task_id, refusal, world.now)
+
+
+def tidy(service: Service, world: World, decision: Decision) -> None:
+    """Make history of commands that are over. One that no update waits for runs to its end, or never starts."""
+    for task in world.in_slot(service.id, RELEASE_SLOT):
+        if task.desired_state > _COMPLETE:
+            continue
+        is_awaited = task.gate_attempt == service.gate.attempt and gate_status.is_closed(service)
+        why = "succeeded" if task.status.state == _COMPLETE else _fault_of(service, task, world, decision)
+        if not why and not is_awaited and task.status.state < TaskState.TASK_STATE_STARTING:
+            why = "is not needed any longer"
+        if why:
+            decision.groups += drop(service, [task], TaskState.TASK_STATE_SHUTDOWN, world, f"it {why}", UPDATE)
+
+
+def _task_of(service: Service, world: World) -> Task | None:
+    """One that `service stop` cut short does not count: it runs again with `service start`."""
+    own = (task for task in world.in_slot(service.id, RELEASE_SLOT) if task.gate_attempt == service.gate.attempt)
+    return next((one for one in own if one.status.state == _COMPLETE or not was_stopped_with_its_service(one)), None)
+
+
+def _may_run(task: Task, world: World) -> bool:
+    if is_terminal(task) or task.status.state < TaskState.TASK_STATE_ASSIGNED:
+        return not is_terminal(task)
+    node = world.node(task.node_id)
+    return node is not None and not (node.status.state == NodeState.NODE_STATE_DOWN and is_given_up(node))
+
+
+def _fault_of(service: Service, task: Task, world: World, decision: Decision) -> str:
+    """Why a command that has not succeeded never will; empty while it may."""
+    node = world.node(task.node_id)
+    if is_terminal(task) and not task.status.lost:
+        return why_ended(task, node)
+    if not _may_run(task, world):
+        return "was lost with its node, and may have run"
+    runs = task.HasField("running_since")
+    since = seconds(task.running_since if runs else task.meta.created_at)
+    limit = _timeout(service) if runs else Plan.of(service).deadline
+    if task.desired_state <= _COMPLETE and not is_overdue(service, since, limit, world, decision):
+        return ""
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+        return "is on a node that does not answer, and may have run"
+    if runs:
+        return f"did not end within {duration(limit)}"
+    return f"did not start within {duration(limit)}: {task.status.error or task.status.message}"
+
+
+def _timeout(service: Service) -> float:
+    release = service.spec.release
+    return release.timeout.ToNanoseconds() / 1e9 if release.HasField("timeout") else TIMEOUT
+
+
+def _new_task(service: Service, world: World) -> Task:
+    """Like a replica, without what only one task can have, or what would lead clients to it."""
+    task = fresh(service, RELEASE_SLOT, world, _COMPLETE, why="runs the release command", by=UPDATE)
+    task.gate_attempt, task.measured = service.gate.attempt, False
+    task.ClearField("endpoint")
+    spec, container = task.spec, task.spec.container
+    container.args[:] = service.spec.release.command
+    container.healthcheck.CopyFrom(HealthConfig(test=["NONE"]))
+    for index in reversed(range(len(container.mounts))):
+        if container.mounts[index].type == Mount.TYPE_VOLUME:
+            del container.mounts[index]
+    spec.restart.CopyFrom(RestartPolicy(condition=RestartPolicy.CONDITION_NONE))
+    name = service.spec.annotations.name
+    kept = [one for one in spec.placement.constraints if all(it.service != name for it in affinities_of([one]))]
+    spec.placement.constraints[:], spec.placement.max_replicas = kept, 0
+    for attachment in spec.networks:
+        del attachment.aliases[:], attachment.addresses[:]
+        attachment.driver_options.pop(STABLE_ADDRESS_OPTION, None)
+    return task

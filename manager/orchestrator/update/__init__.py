@@ -1,0 +1,1 @@
+"""Rolling updates: which slot is replaced next, and how the update ends."""

@@ -1,0 +1,92 @@
+"""An update stops no task before its images are on all nodes that run the service. Pure.
+
+`missing` names the nodes that have yet to fetch them; manager/controllers/prefetching.py asks those, and stores their
+answers in the update's status. The first new tasks are made meanwhile, and fail like any other if there is no such
+image. Nodes that are away, and workers of older releases, are not waited for.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.availability import is_restarting
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.slots import Decision, Slot, World
+from flota.manager.orchestrator.tasks import must_leave, serves
+from flota.manager.orchestrator.update import standby
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.orchestrator.update.verdicts import duration, is_overdue
+from flota.manager.store import ReadTables
+from flota.specs.services.service_tasks import is_outdated
+from flota.specs.services.task_images import images_of, is_pinned, may_run_on
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import ImagePrefetch, UpdateConfig
+
+
+def answers(service: Service) -> ImagePrefetch:
+    """What nodes have answered for the service's present spec."""
+    known, version = service.update_status.prefetch, service.spec_version.index
+    return known if known.spec_version == version else ImagePrefetch(spec_version=version)
+
+
+def missing(service: Service, tables: ReadTables) -> set[str]:
+    """The nodes that run a task which the update will replace, may lack its images, and have not answered."""
+    if not is_under_way(service) or not standby.is_known_in(tables):
+        return set()
+    known = answers(service)
+    answered = {*known.fetched, *known.failed}
+    pinned, wanted = all(map(is_pinned, images_of(service.spec.task))), set(images_of(service.spec.task))
+    found: set[str] = set()
+    for task in tables.tasks.by("service", service.id):
+        if not serves(task) or task.node_id in answered or task.node_id in found:
+            continue
+        node = tables.nodes.get(task.node_id)
+        if node is None or not node.description.prefetches_images or must_leave(node) or is_restarting(node):
+            continue
+        has_them = pinned and wanted.issubset(images_of(task.spec))
+        if not has_them and is_outdated(service, task, node) and may_run_on(service.spec.task, node):
+            found.add(node.id)
+    return found
+
+
+class Prefetch:
+    """How far the nodes are, for one decision about an update."""
+
+    def __init__(self, service: Service, plan: Plan, world: World) -> None:
+        self._service, self._plan, self._world = service, plan, world
+        self._missing = missing(service, world.tables)
+        self._failed = answers(service).failed
+
+    def holds(self, slot: Slot, new: Task) -> bool:
+        """Whether the slot's running task must not stop yet, because `new` or a later task may lack an image."""
+        old = [task for task in slot.live if task is not new and serves(task)]
+        return bool(old) and (bool(self._missing) or standby.awaits_images(new, old))
+
+    def failure(self, slots: Iterable[tuple[Slot, Task | None]], concerned: int, decision: Decision) -> str:
+        """Why the update cannot go on; "" = it can. `slots` are those left to do, each with its new task if it has one.
+
+        Nothing is said while all new tasks are still preparing: their own failure is the better message.
+        """
+        if not self._missing and not self._failed:
+            return ""
+        slots = list(slots)
+        if not any(new is not None and (new.room_after or standby.is_prepared(new)) for _, new in slots):
+            return ""
+        lacking = [
+            (task.node_id, new)
+            for slot, new in slots
+            for task in slot.live
+            if task is not new and task.node_id in self._failed and not (new and standby.is_prepared(new))
+        ]
+        plan = self._plan
+        too_many = plan.is_too_many(len(lacking), concerned) and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE
+        # A task that needs the old one's place cannot try while that runs.
+        if node_id := next((one for one, new in lacking if too_many or (new and new.room_after)), ""):
+            return f"{self._name(node_id)} cannot get the image: {self._failed[node_id]}"
+        began = seconds(self._service.update_status.started_at)
+        if self._missing and is_overdue(self._service, began, plan.deadline, self._world, decision):
+            return f"{self._name(min(self._missing))} did not get the image within {duration(plan.deadline)}"
+        return ""
+
+    def _name(self, node_id: str) -> str:
+        node = self._world.node(node_id)
+        return node.description.hostname or node_id if node is not None else node_id

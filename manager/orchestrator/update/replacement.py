@@ -1,0 +1,92 @@
+"""The writes by which an update replaces the task of one slot; update/updater.py decides when. Pure."""
+
+from flota.manager.changes import Group
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.decision_log import UPDATE, short
+from flota.manager.orchestrator.restart import stopped_at, succeed
+from flota.manager.orchestrator.slots import Decision, Slot, World, drop, fresh
+from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
+from flota.manager.orchestrator.update import standby
+from flota.manager.orchestrator.update.plan import Plan
+from flota.specs.services.service_tasks import is_outdated
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import TaskState
+
+_READY, _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
+# Seconds in which the scheduler uses what became free.
+_SCHEDULED_WITHIN = 1.0
+
+
+def settle(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
+    """The slot has what it needs: let the others go."""
+    others = [task for task in slot.live if task is not clean]
+    why = f"replaced by {short(clean.id)}, which is up to date"
+    group = standby.hand_over(service, clean, others, world, why, UPDATE)
+    return [group] if group.update else []
+
+
+def withdraw(service: Service, slot: Slot, world: World) -> list[Group]:
+    """The update has failed: give up new tasks that still wait beside an old one."""
+    waiting = [
+        task
+        for task in slot.live
+        if not task.moves and (task.standby or (has_no_room(task) and not is_outdated(service, task, None)))
+    ]
+    if len(waiting) == len(slot.live):
+        return []
+    return drop(service, waiting, _SHUTDOWN, world, "its update has failed", UPDATE)
+
+
+def leaves_room(service: Service, world: World, decision: Decision) -> bool:
+    """Whether a replaced task may yet leave its node to another: it is still to stop, or the scheduler just heard."""
+    old = [
+        task
+        for task in world.tables.tasks.by("service", service.id)
+        if task.desired_state > TaskState.TASK_STATE_COMPLETE and task.spec_version != service.spec_version
+    ]
+    if not all(is_gone(task, world.node(task.node_id)) for task in old):
+        return True
+    heard = max(map(stopped_at, old), default=0.0) + _SCHEDULED_WITHIN
+    if heard > world.now:
+        decision.wake(heard)
+    return heard > world.now
+
+
+def make_room(service: Service, slot: Slot, clean: Task, world: World) -> list[Group]:
+    """Stop first after all: no node can take the new task but the old one's, and that only without the old one."""
+    old = next((task for task in slot.live if task.id == clean.room_after), None)
+    if old is None:
+        return []
+    node = world.node(old.node_id)
+    name = node.description.hostname if node is not None else old.node_id
+    why = f"stops first, as only {name} can take {short(clean.id)}, and not beside it: {clean.status.error}"
+    first = f"has {short(old.id)} stop first: only {name} can take it, and not beside that one"
+    waiting = wanted(clean, clean.desired_state, world.now, first, UPDATE)
+    waiting.on_trial = False
+    waiting.released_at.CopyFrom(timestamp(world.now))
+    return [Group(service.id, update=[wanted(old, _SHUTDOWN, world.now, why, UPDATE), waiting])]
+
+
+def replace(service: Service, slot: Slot, plan: Plan, world: World) -> Group:
+    """Make a task of the service's present spec; what cannot serve until that takes over is told to stop."""
+    old = max(slot.live, key=lambda task: (task.status.state if not is_terminal(task) else -1, not task.on_trial))
+    node_id = old.node_id if isinstance(slot.key, str) else ""
+    order = "start-first" if plan.start_first else "stop-first"
+    versions = f"spec version {old.spec_version.index} → {service.spec_version.index}"
+    why = f"replaces {short(old.id)}: {versions}, {order}"
+    new = fresh(service, slot.key, world, _RUNNING if plan.start_first else _READY, node_id, why, UPDATE)
+    succeed(new, old)
+    # Only a task that serves, or is about to, is worth keeping meanwhile.
+    restarts = old.desired_state == _READY and not old.standby and not is_terminal(old)
+    worth_keeping = (old.desired_state == _RUNNING or restarts) and old.status.state >= TaskState.TASK_STATE_ASSIGNED
+    new.on_trial = plan.start_first and serves(old)
+    new.standby = not plan.start_first and worth_keeping and standby.is_known_to_all(world)
+    kept = old if new.standby or (plan.start_first and worth_keeping) else None
+    group = Group(service.id, create=[new])
+    group.update += [
+        wanted(task, _SHUTDOWN, world.now, f"replaced by {short(new.id)}: {versions}", UPDATE)
+        for task in slot.live
+        if task.desired_state < _SHUTDOWN and task is not kept
+    ]
+    return group

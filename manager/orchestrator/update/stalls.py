@@ -1,0 +1,91 @@
+"""What an update waits for when it has no new task to watch, and for how long it may. Pure."""
+
+import math
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.restart import stopped_at
+from flota.manager.orchestrator.slots import Slot, World
+from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.orchestrator.update.verdicts import deadline_in_silence, duration
+from flota.specs.constraints import node_fits
+from flota.specs.defaults import mode_of
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.types_pb2 import Dependency, TaskState, UpdateStatus
+
+
+@dataclass(frozen=True)
+class Stall:
+    """The update fails for `reason` when it has waited for `limit` seconds from `since` (wall seconds)."""
+
+    reason: str
+    since: float
+    limit: float
+
+
+def is_excluded(service: Service, slot: Slot, world: World) -> bool:
+    """Whether it is a global service's slot on a node that the service's present constraints exclude."""
+    node = world.node(slot.key) if isinstance(slot.key, str) else None
+    return node is not None and not node_fits(service.spec.task.placement.constraints, node)
+
+
+def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, world: World) -> Stall | None:
+    """Why the update can begin none of the slots `to_do`; None if it can."""
+    began = seconds(service.update_status.started_at)
+    if mode_of(service.spec) == "global" and all(is_excluded(service, slot, world) for slot in live):
+        return Stall(f"no node took a task of the new version within {duration(plan.deadline)}", began, plan.deadline)
+    if not to_do:
+        return None
+    if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
+        return stall_for_others(service, plan, world)
+    silent = [node for slot in to_do if (node := _silent_node(slot, world)) is not None]
+    # A slot where nothing runs takes its share of the parallelism, and may hold up all others.
+    in_the_way = any(_silent_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
+    if len(silent) < len(to_do) and not in_the_way:
+        return None
+    since = max(began, *(seconds(node.status.since) for node in silent))
+    name = silent[0].description.hostname or silent[0].id
+    limit = deadline_in_silence(service, plan, world)
+    return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
+
+
+def stall_for_others(service: Service, plan: Plan, world: World) -> Stall:
+    """Of an update that waits for the services that it depends on."""
+    # A deadline that the user chose also bounds the wait for a job.
+    progress = _last_progress(service, world, with_jobs=not service.spec.update.HasField("deadline"))
+    since = max(seconds(service.update_status.started_at), progress)
+    return Stall(f"it waited {duration(plan.deadline)} for {world.held}", since, plan.deadline)
+
+
+def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
+    """When what the service depends on last made progress (wall seconds); infinite while it does.
+
+    Another service's update ends by itself. A job may take as long as it runs, but not fail again and again.
+    """
+    last = 0.0
+    for dependency in service.spec.depends_on:
+        other = world.tables.services.by_name(dependency.service)
+        if other is None:
+            continue
+        if is_under_way(other):
+            return math.inf
+        if dependency.condition != Dependency.CONDITION_COMPLETED or not with_jobs:
+            continue
+        if other.waits_for:
+            last = max(last, _last_progress(other, world, with_jobs))
+        for task in world.tables.tasks.by("service", other.id):
+            if (
+                task.status.state == TaskState.TASK_STATE_RUNNING
+                and task.desired_state <= TaskState.TASK_STATE_COMPLETE
+            ):
+                return math.inf
+            if not task.restarts.short_runs:
+                last = max(last, stopped_at(task))
+    return last
+
+
+def _silent_node(slot: Slot, world: World) -> Node | None:
+    nodes = (world.node(task.node_id) for task in slot.live)
+    return next((node for node in nodes if node is not None and not is_heard(node)), None)

@@ -1,0 +1,75 @@
+"""Stop-first without stopping in vain: the old task runs on until its successor is sure of a node. Pure.
+
+The successor is made first, wanted READY and on standby. When it has a node and its images there, or the scheduler
+says that it can have the old task's node (`Task.room_after`), the old task is told to stop; the restart rules start the
+successor once it has. Updates and moves both do it so.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.changes import Group
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.slots import World
+from flota.manager.orchestrator.tasks import wanted
+from flota.manager.store import ReadTables
+from flota.specs.services.task_images import images_of
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.types_pb2 import TaskState
+
+_SINCE_LEVEL = 4
+_PREPARED = (TaskState.TASK_STATE_READY, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING)
+
+
+def is_known_to_all(world: World) -> bool:
+    """Whether tasks may be on standby: a leader of an older release would start one beside the old task."""
+    return is_known_in(world.tables)
+
+
+def is_known_in(tables: ReadTables) -> bool:
+    """The same, for a loop that makes no decision about tasks."""
+    return all(cluster.feature_level >= _SINCE_LEVEL for cluster in tables.clusters)
+
+
+def has_place(task: Task) -> bool:
+    """Whether the task has a node, or gets one when the task that it replaces has stopped."""
+    return task.status.state >= TaskState.TASK_STATE_ASSIGNED or bool(task.room_after)
+
+
+def is_prepared(task: Task) -> bool:
+    """Whether the task has its images and its container, and has not ended."""
+    return task.status.state in _PREPARED
+
+
+def awaits_images(new: Task, others: Iterable[Task]) -> bool:
+    """Whether the task has yet to show that its node gets images which none of the others has there."""
+    if new.status.state < TaskState.TASK_STATE_ASSIGNED or is_prepared(new):
+        return False
+    there = {image for old in others if old.node_id == new.node_id for image in images_of(old.spec)}
+    return not there.issuperset(images_of(new.spec))
+
+
+def tries_volumes(new: Task, others: Iterable[Task]) -> bool:
+    """Whether the task has yet to show that changed driver options of a volume can be mounted."""
+    if new.status.state < TaskState.TASK_STATE_ASSIGNED or new.status.state in _PREPARED:
+        return False
+    drivers = {mount.source: mount.volume_driver for mount in new.spec.container.mounts if mount.volume_driver.options}
+    return any(
+        drivers.get(mount.source, mount.volume_driver) != mount.volume_driver
+        for old in others
+        for mount in old.spec.container.mounts
+    )
+
+
+def hand_over(service: Service, new: Task, others: Iterable[Task], world: World, why: str, by: str) -> Group:
+    """Tell the others to stop, and have `new` take over: all in one transaction, so that traffic changes over once."""
+    released = wanted(new, new.desired_state, world.now)
+    if new.standby:
+        released.released_at.CopyFrom(timestamp(world.now))
+    released.standby = released.on_trial = False
+    group = Group(service.id, update=[released] if released != new else [])
+    group.update += [
+        wanted(task, TaskState.TASK_STATE_SHUTDOWN, world.now, why, by)
+        for task in others
+        if task.desired_state < TaskState.TASK_STATE_SHUTDOWN
+    ]
+    return group

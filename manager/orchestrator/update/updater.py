@@ -1,0 +1,316 @@
+"""The updater: replaces outdated tasks slot by slot, and ends with a verdict: completed, paused or rolled back.
+
+Pure, and level-triggered: everything it needs is in the service (`update_status`) and its tasks. verdicts.py says how
+each slot went.
+
+- A slot is busy until its new task runs (or has failed), and then for the configured delay. At most `parallelism`
+  slots are busy at once, moves included. Slots where nothing runs come first, so that a newer spec, which supersedes an
+  update in progress, takes over the slots where that one was at work before it touches others.
+- stop-first: the old task is told to stop when the new one is sure of a node (standby.py). start-first: when the new
+  one has started (started.py), or before that if the old one holds what the new one waits for (a host port, say).
+- In either order it is not told before the new images are on the service's nodes (prefetch.py).
+- More failed or late slots than `max_failure_ratio` of those concerned: pause, or go back to the previous spec. A
+  rollback that fails pauses; it is never rolled back.
+- An update is completed only if no slot kept the old version, and the new one ran for the monitor time.
+- A version that has yet to pass its service's gate replaces nothing (gate.py).
+- While a user holds an update, the slots that were begun are finished and no others are begun.
+
+Semantics: SwarmKit's manager/orchestrator/update.
+"""
+
+from flota.manager.changes import Group
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.decision_log import UPDATE, short
+from flota.manager.orchestrator.relocation import is_changing, pair_of
+from flota.manager.orchestrator.restart import stopped_at
+from flota.manager.orchestrator.rollout import gate_status
+from flota.manager.orchestrator.slots import Decision, Key, Slot, World, drop, has_ended
+from flota.manager.orchestrator.started import ran_since, started_at
+from flota.manager.orchestrator.tasks import has_no_room, is_gone, serves, wanted
+from flota.manager.orchestrator.update import replacement, standby, update_status
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.prefetch import Prefetch
+from flota.manager.orchestrator.update.stalls import is_excluded, stall_of
+from flota.manager.orchestrator.update.verdicts import (
+    Outcome,
+    Verdict,
+    has_proven_itself,
+    in_words,
+    is_overdue,
+    judge,
+    reported_by,
+)
+from flota.specs.services.service_tasks import is_outdated, place_of
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import NodeState, TaskState, UpdateConfig, UpdateStatus
+
+_RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
+_CLOCK_ROUNDING = 0.001
+
+
+def decide(service: Service, live: list[Slot], at_rest: list[Slot], world: World, decision: Decision) -> None:
+    """Add to `decision` what the update needs next. `live` are all slots, `at_rest` those that nothing else changes."""
+    if update_status.has_failed(service) or gate_status.is_closed(service):
+        decision.groups += [group for slot in at_rest for group in replacement.withdraw(service, slot, world)]
+        return
+    live = [slot for slot in live if not _is_away(slot, world)]
+    dirty = [slot for slot in live if _is_dirty(service, slot, world)]
+    resting = {slot.key for slot in at_rest}
+    message = f"waits for {world.held}" if world.held else "update in progress"
+    stored = service
+    if not update_status.is_under_way(service) and not update_status.is_paused(service):
+        if not any(_outdated(service, task, world) for slot in dirty for task in slot.live):
+            _drop_doubles(service, [slot for slot in dirty if slot.key in resting], world, decision)
+            return
+        service = update_status.begun(service, message, world.now)
+    elif seconds(service.update_status.started_at) > world.now + _CLOCK_ROUNDING:
+        service = update_status.begun_by_now(service, world.now)
+    elif service.update_status.state == UpdateStatus.STATE_UPDATING and message != service.update_status.message:
+        service = update_status.with_message(service, message, world.now)
+    service = _Step(service, live, dirty, resting, world, decision).take() or service
+    if service is not stored:
+        # Before the tasks: those of an update are never older than its start.
+        decision.groups.insert(0, Group(service.id, update=[service]))
+
+
+class _Step:
+    """One decision about an update that has begun."""
+
+    def __init__(
+        self, service: Service, live: list[Slot], dirty: list[Slot], resting: set[Key], world: World, decision: Decision
+    ) -> None:
+        self.service, self.live, self.dirty, self.resting = service, live, dirty, resting
+        self.world, self.decision = world, decision
+        self.plan = Plan.of(service)
+        self.prefetch = Prefetch(service, self.plan, world)
+        self.verdicts = {
+            slot.key: verdict for slot in live if (verdict := judge(service, slot, self.plan, world, decision))
+        }
+        self.busy = {slot.key for slot in live if self._is_busy(slot)}
+        # Empty slots that this decision fills: the next one judges their tasks.
+        made = {place_of(task) for group in decision.groups for task in group.create}
+        self.filled = made - {slot.key for slot in live}
+
+    def take(self) -> Service | None:
+        """Write what the slots need; returns the service if its update has come to a verdict."""
+        plan, by_user = self.plan, update_status.is_paused(self.service)
+        concerned = len(self.verdicts.keys() | {slot.key for slot in self.dirty})
+        bad = [verdict for verdict in self.verdicts.values() if verdict.is_bad]
+        new_tasks = ((slot, _newest_clean(self.service, slot, self.world)) for slot in self.dirty)
+        if not by_user and (failure := self.prefetch.failure(new_tasks, concerned, self.decision)):
+            return self._fail(failure, because=f"as {failure}")
+        if plan.is_too_many(len(bad), concerned) and plan.action != UpdateConfig.FAILURE_ACTION_CONTINUE:
+            return None if by_user else self._fail_by(bad[0])
+        to_do = [slot for slot in self.dirty if not self._is_left_behind(slot)]
+        outcomes = {verdict.outcome for verdict in self.verdicts.values()}
+        unproven = bool(outcomes & {Outcome.STARTING, Outcome.WATCHED})
+        unproven |= Outcome.AWAY in outcomes and Outcome.PROVEN not in outcomes and not to_do
+        if not self.busy and not self.filled and not unproven and not by_user:
+            stall = stall_of(self.service, self.live, to_do, plan, self.world)
+            if stall is None and not to_do:
+                return self._finish(bad)
+            if stall is not None and is_overdue(self.service, stall.since, stall.limit, self.world, self.decision):
+                return self._fail(stall.reason)
+        free = plan.parallelism - len(self.filled) if plan.parallelism else len(self.live)
+        self._advance(to_do, 0 if self._is_held() else free - len(self.busy))
+        self._record_proofs()
+        return None
+
+    def _is_busy(self, slot: Slot) -> bool:
+        """Whether the slot counts against parallelism."""
+        verdict = self.verdicts.get(slot.key)
+        if verdict is None or verdict.outcome in (Outcome.LATE, Outcome.AWAY, Outcome.LOST):
+            return False
+        task = verdict.task
+        if verdict.outcome is Outcome.STARTING:
+            # If it waits for a node in the place of one that did, too, no running task was lost for it.
+            return not (task.replaces and not task.former_node_id and has_no_room(task) and len(slot.live) == 1)
+        if task.on_trial and serves(task):
+            return True
+        return not self._has_passed(ran_since(task) + self.plan.delay)
+
+    def _has_passed(self, at: float | None) -> bool:
+        if at is not None and at > self.world.now:
+            self.decision.wake(at)
+        return at is not None and at <= self.world.now
+
+    def _is_left_behind(self, slot: Slot) -> bool:
+        """Whether the update goes on without a slot that failed: no new task could take the place of its old one."""
+        verdict = self.verdicts.get(slot.key)
+        if verdict is None or not verdict.is_bad:
+            return False
+        clean = _newest_clean(self.service, slot, self.world)
+        if verdict.outcome is Outcome.LATE or clean is None or has_no_room(clean):
+            return True
+        rejected = verdict.task.status.state == TaskState.TASK_STATE_REJECTED
+        return rejected and _serves(slot) and standby.awaits_images(clean, filter(serves, slot.live))
+
+    def _advance(self, to_do: list[Slot], free: int) -> None:
+        service, plan, world, decision = self.service, self.plan, self.world, self.decision
+        moving = {slot.key for slot in self.live if slot.key not in self.busy and self._is_moving(slot)}
+        free -= len(moving)
+        under_way = any(not has_no_room(self.verdicts[key].task) for key in self.busy)
+        stuck: list[tuple[Slot, Task]] = []
+        excluded = {slot.key: slot for slot in to_do if is_excluded(service, slot, world)}
+        for slot in sorted(to_do, key=lambda slot: (_serves(slot), not has_ended(slot.live[0], world))):
+            if slot.key in excluded:
+                continue
+            if slot.key not in self.resting:
+                free -= not _serves(slot) and slot.key not in self.busy and slot.key not in moving
+                continue
+            clean = _newest_clean(service, slot, world)
+            if clean is None:
+                # A move that has its turn hands it to the update, unless the update is held.
+                if slot.key not in self.busy and free + (slot.key in moving and not self._is_held()) > 0:
+                    free -= slot.key not in moving
+                    decision.groups.append(replacement.replace(service, slot, plan, world))
+                    under_way = True
+            elif pair_of(slot) is not None or (clean.standby and 0 < plan.parallelism <= len(moving)):
+                continue
+            elif self.prefetch.holds(slot, clean):
+                under_way = True
+            elif self._may_take_over(slot, clean):
+                decision.groups += replacement.settle(service, slot, clean, world)
+                under_way = True
+            elif clean.room_after:
+                stuck.append((slot, clean))
+        if stuck and not under_way and not replacement.leaves_room(service, world, decision):
+            # Nothing that is under way will make room for them.
+            decision.groups += [
+                group for slot, clean in stuck for group in replacement.make_room(service, slot, clean, world)
+            ]
+        only_these_are_left = bool(excluded) and len(excluded) == len(to_do) and not self.busy
+        if only_these_are_left and any(_serves(slot) for slot in self.live if slot.key not in excluded):
+            self._retire(list(excluded.values()), free)
+
+    def _is_moving(self, slot: Slot) -> bool:
+        """Whether a move takes up the slot's share of the parallelism, also one that this decision lets go on."""
+        moves = [task for task in slot.live if task.moves]
+        if moves and slot.key not in self.resting:
+            return True
+        return bool(moves) and is_changing(self.service, slot, self.plan, self.world, self.decision)
+
+    def _is_held(self) -> bool:
+        """Whether no further slot may begin: a user paused the update, or it waits for another service."""
+        going_back = self.service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
+        return update_status.is_paused(self.service) or (bool(self.world.held) and not going_back)
+
+    def _may_take_over(self, slot: Slot, clean: Task) -> bool:
+        """Whether the other tasks of the slot may stop now."""
+        others = [task for task in slot.live if task is not clean]
+        if not any(
+            one.desired_state == _RUNNING and one.status.state >= TaskState.TASK_STATE_ASSIGNED for one in others
+        ):
+            # None of them runs, but one may soon: it gives way only to a task that can.
+            return not others or standby.has_place(clean)
+        if clean.standby or not self.plan.start_first:
+            return standby.has_place(clean) and not standby.tries_volumes(clean, slot.live)
+        verdict = self.verdicts.get(slot.key)
+        if verdict is not None and verdict.outcome is Outcome.FAILED and not has_no_room(clean):
+            # The failure is borne: the update goes on all the same, once the task has had its time.
+            return self._has_passed(ran_since(verdict.task) + self.plan.trial)
+        if serves(clean) and not clean.on_trial:
+            # A rollback: it never stopped serving.
+            return True
+        return self._has_passed(started_at(clean, self.plan.trial)) and self._has_passed(reported_by(clean, self.world))
+
+    def _retire(self, slots: list[Slot], free: int) -> None:
+        """Stop a global service's tasks on the nodes that its new constraints exclude, last, at the update's pace."""
+        service, world = self.service, self.world
+        began = seconds(service.update_status.started_at)
+        keys = {slot.key for slot in self.live}
+        for task in world.tables.tasks.by("service", service.id):
+            if task.interrupted and task.node_id not in keys and seconds(task.meta.updated_at) >= began:
+                gone = is_gone(task, world.node(task.node_id))
+                free -= not gone or not self._has_passed(stopped_at(task) + self.plan.delay)
+        if any(one.outcome is Outcome.WATCHED for one in self.verdicts.values()):
+            return
+        why = "its node does not fulfil the service's new constraints"
+        for slot in [slot for slot in slots if slot.key in self.resting][: max(0, free)]:
+            self.decision.groups += drop(service, slot.live, _SHUTDOWN, world, why, UPDATE)
+
+    def _record_proofs(self) -> None:
+        """Note in running tasks that they have proven themselves: that stays true if their node is lost."""
+        written = {thing.id for group in self.decision.groups for thing in group.update}
+        for verdict in self.verdicts.values():
+            task = verdict.task
+            if verdict.outcome is not Outcome.PROVEN or task.proven or is_terminal(task):
+                continue
+            if task.id in written:
+                self.decision.wake(self.world.now)
+                continue
+            proven = wanted(task, task.desired_state, self.world.now)
+            proven.proven = True
+            self.decision.groups.append(Group(self.service.id, update=[proven]))
+
+    def _finish(self, bad: list[Verdict]) -> Service:
+        """No slot is left to do. Failures that were borne still must not add up to a false "completed"."""
+        service, world = self.service, self.world
+        if not self.live:
+            return update_status.without_tasks(service, world.now)
+        if self.dirty:
+            return self._fail_by(self.verdicts[self.dirty[0].key])
+        current = (task for slot in self.live for task in slot.live)
+        lost = [one for one in self.verdicts.values() if one.outcome in (Outcome.AWAY, Outcome.LOST)]
+        ran = len(bad) + len(lost) < len(self.verdicts)
+        if (bad or lost) and not ran and not any(has_proven_itself(service, one, self.plan, world) for one in current):
+            return self._fail_by((bad or lost)[0])
+        remarks = [
+            f"{len(some)} of {len(self.verdicts)} new tasks {fate}"
+            for some, fate in ((bad, "failed"), (lost, "went with a node and may not restart"))
+            if some
+        ]
+        return update_status.completed(service, world.now, f", though {' and '.join(remarks)}" if remarks else "")
+
+    def _fail_by(self, verdict: Verdict) -> Service:
+        failure, task_id = in_words(verdict, self.plan, self.world), verdict.task.id
+        if verdict.outcome is Outcome.LATE:
+            return self._fail(failure, task_id)
+        if verdict.outcome is Outcome.LOST:
+            return self._fail(failure, task_id, f"because the new version proved itself nowhere: {failure}")
+        return self._fail(failure, task_id, f"due to failure or early termination of task {task_id}")
+
+    def _fail(self, failure: str, task_id: str = "", because: str = "") -> Service:
+        because = because or f"at its deadline: {failure}"
+        roll_back = self.plan.action == UpdateConfig.FAILURE_ACTION_ROLLBACK
+        if roll_back and (refusal := self.world.rollback_refusal(self.service)):
+            roll_back, because = False, f"{because}; it cannot be rolled back: {refusal}"
+        return update_status.failed(self.service, because, failure, task_id, self.world.now, roll_back=roll_back)
+
+
+def _outdated(service: Service, task: Task, world: World) -> bool:
+    return is_outdated(service, task, world.node(task.node_id) if task.node_id else None)
+
+
+def _is_dirty(service: Service, slot: Slot, world: World) -> bool:
+    if len(slot.live) > 1 and pair_of(slot) is None:
+        return True
+    return any(_outdated(service, task, world) for task in slot.live)
+
+
+def _is_away(slot: Slot, world: World) -> bool:
+    """Whether it is a global service's slot on a node that is down: it is updated when that returns."""
+    node = world.node(slot.key) if isinstance(slot.key, str) else None
+    return node is not None and node.status.state == NodeState.NODE_STATE_DOWN
+
+
+def _serves(slot: Slot) -> bool:
+    """Whether the slot has a running task; if not, an update that was superseded may have been at work there."""
+    return any(map(serves, slot.live))
+
+
+def _newest_clean(service: Service, slot: Slot, world: World) -> Task | None:
+    clean = [task for task in slot.live if not _outdated(service, task, world) and task.desired_state <= _RUNNING]
+    return max(clean, key=lambda task: (task.desired_state, task.status.state, not task.on_trial), default=None)
+
+
+def _drop_doubles(service: Service, slots: list[Slot], world: World, decision: Decision) -> None:
+    """Two up-to-date tasks in one slot (a commit that was thought lost): keep the one that is furthest."""
+    for slot in slots:
+        clean = _newest_clean(service, slot, world)
+        if clean is not None:
+            others = [task for task in slot.live if task is not clean]
+            decision.groups += drop(
+                service, others, _SHUTDOWN, world, f"one too many: {short(clean.id)} is in its slot"
+            )

@@ -1,0 +1,212 @@
+"""How each slot of an update went, judged from the store alone. Pure.
+
+A slot is judged by its witness: the first task of the new version made since the update began. A task that was lost
+with its node, or told to stop, before it had proven itself says nothing about the version: its successor is judged,
+or the other slots are if the restart policy allows none.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from flota.manager.availability import is_given_up
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.lost_nodes.replacing import lost_after
+from flota.manager.orchestrator.restart import STOP_TIMEOUT, ended_by_itself, ran_for, stopped_at, why_ended
+from flota.manager.orchestrator.slots import Decision, Slot, World
+from flota.manager.orchestrator.started import ran_since
+from flota.manager.orchestrator.tasks import is_heard, serves
+from flota.manager.orchestrator.update.plan import Plan
+from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
+from flota.manager.volumes.homes import homes_of
+from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
+from flota.specs.services.service_tasks import has_done_its_work, is_outdated
+from flota.specs.syntax.units import NANO, format_duration
+from flota.v1.objects_pb2 import Service, Task, VolumeMove
+from flota.v1.task_states import is_set_aside, is_terminal, short_name, slot_name
+from flota.v1.types_pb2 import TaskState
+from flota.v1.volume_moves import is_moving
+
+# Seconds after an election in which no deadline passes: the nodes have yet to report what happened without a leader.
+NEW_LEADER_GRACE = 15.0
+# Seconds between looks at a task whose node is silent.
+_SILENT_NODE_GAP = 1.0
+# Seconds that a worker gets, in a new session or with a new leader, to report the tasks that ended meanwhile.
+_REPORTED_WITHIN = 2.0
+
+
+class Outcome(Enum):
+    """How far a slot's witness is."""
+
+    STARTING = auto()
+    # It runs, and the monitor time is not over.
+    WATCHED = auto()
+    PROVEN = auto()
+    FAILED = auto()
+    # It found no node, or did not start, before the deadline.
+    LATE = auto()
+    # It was lost with its node, and may have no successor. While it is AWAY, the node may yet return with it.
+    AWAY = auto()
+    LOST = auto()
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """How a slot went, and the task that says so."""
+
+    outcome: Outcome
+    task: Task
+
+    @property
+    def is_bad(self) -> bool:
+        return self.outcome in (Outcome.FAILED, Outcome.LATE)
+
+
+def witness(service: Service, slot: Sequence[Task]) -> Task | None:
+    """The task by which the unfinished update of a service judges a slot (its tasks, oldest first)."""
+    if not is_under_way(service) and not is_paused(service):
+        return None
+    began = seconds(service.update_status.started_at)
+    new = [task for task in slot if seconds(task.meta.created_at) >= began and _is_of_new_version(service, task)]
+    return next((task for task in new if not _is_excused(service, task)), new[-1] if new else None)
+
+
+def _is_of_new_version(service: Service, task: Task) -> bool:
+    # Scaling in the middle of an update changes the spec version, too.
+    same = task.spec_version == service.spec_version
+    return same or (task.spec == service.spec.task and not is_outdated(service, task, None))
+
+
+def _is_excused(service: Service, task: Task) -> bool:
+    if task.proven:
+        return False
+    if not ended_by_itself(task):
+        return is_terminal(task) or task.desired_state > TaskState.TASK_STATE_RUNNING
+    return stopped_at(task) < seconds(service.update_status.retried_at) and not has_done_its_work(service, task)
+
+
+def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Decision) -> Verdict | None:
+    """How the slot went so far; None if the update has no task there."""
+    task = witness(service, slot.tasks)
+    if task is None:
+        return None
+    if _is_excused(service, task):
+        if task.desired_state <= TaskState.TASK_STATE_RUNNING:
+            # Its successor is about to be made.
+            return Verdict(Outcome.STARTING, task)
+        # If it fills its slot, the restart policy allows no successor.
+        return _without_successor(service, task, plan, world, decision) if task in slot.live else None
+    if has_proven_itself(service, task, plan, world):
+        return Verdict(Outcome.PROVEN, task)
+    if is_terminal(task) or _crashed_while_watched(service, task, plan):
+        return Verdict(Outcome.FAILED, task)
+    node = world.node(task.node_id)
+    if serves(task) and not task.status.unready and is_heard(node):
+        decision.wake(_watched_until(task, plan, world))
+        return Verdict(Outcome.WATCHED, task)
+    limit = plan.deadline
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+        limit = deadline_in_silence(service, plan, world)
+        decision.wake(world.now + _SILENT_NODE_GAP)
+    elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
+        # Neither is the time that the old task takes to stop.
+        old = world.tables.tasks.get(task.replaces)
+        if old is not None and not is_terminal(old):
+            limit += old.spec.container.stop_grace_period.seconds + STOP_TIMEOUT
+    since = max(map(seconds, (task.meta.created_at, task.not_before, task.released_at, task.running_since)))
+    for home in homes_of(task, world.tables):
+        # Nor the time that its volume takes to move.
+        if is_moving(home):
+            since = world.now
+        elif home.move.phase in (VolumeMove.PHASE_ARRIVED, VolumeMove.PHASE_DONE):
+            since = max(since, seconds(home.move.since))
+    return Verdict(Outcome.LATE if is_overdue(service, since, limit, world, decision) else Outcome.STARTING, task)
+
+
+def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
+    """A task that is only set aside runs on when its node returns."""
+    node = world.node(task.node_id)
+    if not is_set_aside(task) or is_terminal(task) or node is None or is_given_up(node):
+        return Verdict(Outcome.LOST, task)
+    since, limit = seconds(task.meta.updated_at), deadline_in_silence(service, plan, world)
+    return Verdict(Outcome.LOST if is_overdue(service, since, limit, world, decision) else Outcome.AWAY, task)
+
+
+def deadline_in_silence(service: Service, plan: Plan, world: World) -> float:
+    """The deadline of a slot whose node does not answer.
+
+    That is not the version's fault, so a short deadline waits for the node, or for a stand-in if there will be one.
+    """
+    never = lost_after(service, world.cluster) == math.inf
+    return plan.deadline if never else max(plan.deadline, UPDATE_DEADLINE_SECONDS)
+
+
+def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) -> bool:
+    """Whether the task has run for the monitor time, or has done its work."""
+    if task.proven or has_done_its_work(service, task):
+        return True
+    if _crashed_while_watched(service, task, plan):
+        return False
+    if is_terminal(task):
+        run = ran_for(task)
+        return ended_by_itself(task) and run is not None and run >= plan.monitor
+    ready = serves(task) and not task.status.unready and is_heard(world.node(task.node_id))
+    return ready and _watched_until(task, plan, world) <= world.now
+
+
+def reported_by(task: Task, world: World) -> float:
+    """From when on the task's stored status can be relied on (wall seconds); infinite while its node is silent."""
+    node = world.node(task.node_id)
+    if node is None or not is_heard(node):
+        return math.inf
+    return max(seconds(node.status.since), world.leads_since) + _REPORTED_WITHIN
+
+
+def _watched_until(task: Task, plan: Plan, world: World) -> float:
+    return max(ran_since(task) + plan.monitor, reported_by(task, world) if plan.monitor else 0.0)
+
+
+def _crashed_while_watched(service: Service, task: Task, plan: Plan) -> bool:
+    """Whether the task ended within the monitor time, and its node restarted it because no manager answered."""
+    container = task.status.container
+    is_forgiven = ran_since(task) < seconds(service.update_status.retried_at)
+    return (
+        container.local_restarts > 0
+        and not is_forgiven
+        and (seconds(container.first_ended_at) - seconds(task.running_since_on_node) < plan.monitor)
+    )
+
+
+def is_overdue(service: Service, since: float, limit: float, world: World, decision: Decision) -> bool:
+    """Whether `limit` seconds have passed, not counting a pause; if not, the decision is made again then."""
+    due = max(max(since, seconds(service.update_status.resumed_at)) + limit, world.leads_since + NEW_LEADER_GRACE)
+    if due > world.now:
+        decision.wake(due)
+    return due <= world.now
+
+
+def in_words(verdict: Verdict, plan: Plan, world: World) -> str:
+    """For people: what went wrong in a slot."""
+    task = verdict.task
+    node = world.node(task.node_id)
+    host = node.description.hostname or node.id if node is not None else ""
+    name = f"task {task.service_annotations.name}.{slot_name(task.slot) or host}"
+    if task.slot and host:
+        name += f" on {host}"
+    if verdict.outcome is Outcome.LOST and (is_terminal(task) or node is None or is_heard(node) or is_given_up(node)):
+        return f"{name} {why_ended(task, node)}, and its restart policy allows no other"
+    if verdict.outcome is Outcome.FAILED:
+        restarted = task.status.container.local_restarts and not is_terminal(task)
+        return f"{name} {task.status.message if restarted else why_ended(task, node)}"
+    if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
+        return f"{name} is on a node that does not answer"
+    note = task.status.error or task.status.message
+    if task.status.state < TaskState.TASK_STATE_ASSIGNED:
+        return f"{name} found no node within {duration(plan.deadline)}: {note}"
+    return f"{name} did not start within {duration(plan.deadline)}: {short_name(task.status.state).lower()}, {note}"
+
+
+def duration(time: float) -> str:
+    """Seconds as flags take them."""
+    return format_duration(round(time * NANO))

@@ -1,0 +1,1 @@
+"""Volumes on the leader: their homes, moves, copies, writer leases and backups."""

@@ -1,0 +1,263 @@
+"""The Backups service on the leader."""
+
+import asyncio
+import copy
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+from google.protobuf.empty_pb2 import Empty
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.repository import choose
+from flota.manager.access.permissions import check_stack, is_admin, needs_role, stack_of
+from flota.manager.operations import Operations
+from flota.manager.operations.backup_targets import find_target, remove_target, repository_of, set_target
+from flota.manager.store import ReadTables, Transaction, WatchClosed
+from flota.manager.volumes import homes
+from flota.manager.volumes.backups.jobs import NODE_SERVICE, BackupJobs
+from flota.manager.volumes.backups.series import on_request, planned, running_task
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from flota.specs.errors import SpecError
+from flota.specs.rules.mounts import check_mount
+from flota.specs.volumes.backup_rules import check_plan
+from flota.v1 import backups_pb2_grpc
+from flota.v1.backups_pb2 import (
+    BackupLocation,
+    BackupRepository,
+    BackUpRequest,
+    BackUpResponse,
+    BackupSnapshot,
+    BackupTarget,
+    ForgetSnapshotsRequest,
+    ListBackupsResponse,
+    ListBackupStatusesResponse,
+    ListBackupTargetsResponse,
+    RemoveBackupsRequest,
+    RemoveBackupTargetRequest,
+    RestoreSnapshotRequest,
+    RestoreVolumeRequest,
+    RestoreVolumeResponse,
+    SetBackupTargetRequest,
+)
+from flota.v1.objects_pb2 import Node
+from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
+
+# Seconds until a node has reported a restored volume.
+_REPORT_TIMEOUT = 60.0
+
+
+class BackupCalls(backups_pb2_grpc.BackupsServicer):
+    """Register it on a manager's servers."""
+
+    def __init__(self, jobs: BackupJobs, operations: Operations) -> None:
+        self._jobs, self._store, self._operations = jobs, jobs.store, operations
+
+    async def SetBackupTarget(self, request: SetBackupTargetRequest, context: Any) -> BackupTarget:
+        """Raises what `set_target` raises."""
+        with self._operations.begin(current_caller()) as op:
+            await op.commit(lambda tx: set_target(tx, op, request.target))
+        return find_target(self._store, request.target.name)
+
+    async def RemoveBackupTarget(self, request: RemoveBackupTargetRequest, context: Any) -> Empty:
+        """Raises NotFound, FailedPrecondition."""
+        with self._operations.begin(current_caller()) as op:
+            await op.commit(lambda tx: remove_target(tx, op, request.name))
+        return Empty()
+
+    async def ListBackupTargets(self, request: Empty, context: Any) -> ListBackupTargetsResponse:
+        """By name."""
+        await self._store.catch_up()
+        return ListBackupTargetsResponse(targets=sorted(self._store.backup_targets, key=lambda one: one.name))
+
+    async def ListBackupStatuses(self, request: Empty, context: Any) -> ListBackupStatusesResponse:
+        """By volume and target."""
+        await self._store.catch_up()
+        stored = sorted(self._store.backup_statuses, key=lambda one: (one.volume, one.target, one.only_node_id))
+        answer = ListBackupStatusesResponse(statuses=stored)
+        for status in answer.statuses:
+            status.running = self._jobs.is_running(status.id)
+        return answer
+
+    async def BackUp(self, request: BackUpRequest, context: Any) -> BackUpResponse:
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
+        location, options = request.location, request.options
+        target = await self._target(location)
+        series = on_request(self._store, target.name, location.volume, location.node_id)
+        if options.before or options.after:
+            if not is_admin(caller := current_caller()):
+                raise needs_role(caller, "a command in a task")
+            if running_task(series, self._store) is None:
+                raise FailedPrecondition(f"no task runs with volume {location.volume}, so no command can be run")
+        made = await self._jobs.back_up(replace(series, plan=_with_options(series.plan, options)), scheduled=False)
+        made.target = target.name
+        return made
+
+    async def ListBackups(self, request: BackupLocation, context: Any) -> ListBackupsResponse:
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition, Unavailable (the node)."""
+        target = await self._target(request)
+        repository = repository_of(self._store, target, request.volume)
+        return await self._list(self._node(request, target), repository)
+
+    async def RemoveBackups(self, request: RemoveBackupsRequest, context: Any) -> Empty:
+        """All of them or none. Raises what ListBackups raises."""
+        if not request.ids or not all(request.ids):
+            raise InvalidArgument("no backup is named: give its id")
+        location = request.location
+        target = await self._target(location)
+        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
+        async with self._jobs.turn(target.name, location.volume):
+            snapshots = (await self._list(node, repository)).snapshots
+            with _not_found(location, target):
+                ids = [choose(snapshots, id).id for id in request.ids]
+            forget = ForgetSnapshotsRequest(repository=repository, ids=ids)
+            return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ForgetSnapshots", forget, Empty)
+
+    async def RestoreVolume(self, request: RestoreVolumeRequest, context: Any) -> RestoreVolumeResponse:
+        """Raises AlreadyExists, and what ListBackups raises."""
+        location, name = request.location, request.name
+        _check_name(location.volume)
+        _check_name(name)
+        target = await self._target(location)
+        node, repository = self._node(location, target), repository_of(self._store, target, location.volume)
+        async with self._jobs.turn(target.name, location.volume):
+            _check_free(self._store, name)
+            _check_no_copy(self._store, name)
+            with _not_found(location, target):
+                snapshot: BackupSnapshot = choose((await self._list(node, repository)).snapshots, request.snapshot_id)
+            restore = RestoreSnapshotRequest(repository=repository, snapshot=snapshot, name=name)
+            await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}RestoreSnapshot", restore, Empty)
+        await self._until_reported(name, node)
+        await self._store.update(lambda tx: _take_homes(tx, name, node))
+        return RestoreVolumeResponse(snapshot=snapshot, hostname=node.description.hostname)
+
+    async def _until_reported(self, name: str, node: Node) -> None:
+        """A task that is placed before then would get an empty volume on another node."""
+        try:
+            async with asyncio.timeout(_REPORT_TIMEOUT):
+                while all(holder.id != node.id for holder in self._store.nodes.by("volume", name)):
+                    with suppress(WatchClosed), self._store.watch("node") as changes:
+                        await changes.next()
+        except TimeoutError:
+            raise Unavailable(
+                f"volume {name} is restored on {node.description.hostname}, which has not reported it yet: "
+                "use it only when `flota volume ls` shows it"
+            ) from None
+
+    async def _list(self, node: Node, repository: BackupRepository) -> ListBackupsResponse:
+        return await self._jobs.nodes.ask(node.id, f"{NODE_SERVICE}ListSnapshots", repository, ListBackupsResponse)
+
+    async def _target(self, location: BackupLocation) -> BackupTarget:
+        """Also checks that the volume is the caller's."""
+        await self._store.catch_up()
+        if location.volume:
+            _check_name(location.volume)
+        plans = [one for one in planned(self._store).values() if one.volume == location.volume]
+        if not is_admin(caller := current_caller()):
+            own = [one.service for one in plans if one.service is not None and location.target in ("", one.plan.to)]
+            if not own:
+                raise needs_role(caller, "a backup that no service plans")
+            for service in own:
+                check_stack(caller, stack_of(service.spec.annotations), f"the volume {location.volume}")
+        if location.target:
+            return find_target(self._store, location.target)
+        names = {one.plan.to for one in plans} or {target.name for target in self._store.backup_targets}
+        if not names:
+            raise FailedPrecondition("the swarm has no backup target: make one with `flota backup target create`")
+        if len(names) > 1:
+            raise InvalidArgument(f"no backup target is named: choose one of {', '.join(sorted(names))}")
+        return find_target(self._store, names.pop())
+
+    def _node(self, location: BackupLocation, target: BackupTarget) -> Node:
+        """The node that opens the repository. A directory may be on one node only: that of the last backup."""
+        if location.node_id:
+            if (node := self._store.nodes.get(location.node_id)) is None:
+                raise NotFound(f"node {location.node_id} not found")
+            return node
+        known = (one for one in self._store.backup_statuses if one.volume == location.volume)
+        ids = [status.node_id for status in known if status.target == target.name]
+        ids += [node.id for node in self._store.nodes.by("volume", location.volume)]
+        nodes: list[Node] = [
+            *filter(None, map(self._store.nodes.get, [*ids, self._jobs.own_node_id])),
+            *self._store.nodes,
+        ]
+        # A volume that is restored on a drained node could not be used.
+        return min(
+            nodes,
+            key=lambda node: (
+                node.status.state != NodeState.NODE_STATE_READY,
+                node.spec.availability != NodeAvailability.NODE_AVAILABILITY_ACTIVE and not target.url.startswith("/"),
+            ),
+        )
+
+
+def _check_name(name: str) -> None:
+    if not name or "{{" in name:
+        raise InvalidArgument.of("volume name", name, "a name without templates is needed")
+    try:
+        check_mount(Mount(type=Mount.TYPE_VOLUME, source=name, target="/data"))
+    except SpecError as error:
+        raise InvalidArgument(str(error)) from None
+
+
+def _with_options(plan: BackupPlan, options: BackupPlan) -> BackupPlan:
+    changed = copy.deepcopy(plan)
+    changed.before, changed.after = options.before or plan.before, options.after or plan.after
+    if options.live or options.HasField("pause"):
+        changed.live = options.live
+        changed.ClearField("pause")
+    if options.HasField("pause"):
+        changed.pause.CopyFrom(options.pause)
+    try:
+        check_plan(changed)
+    except SpecError as error:
+        raise InvalidArgument(str(error)) from None
+    return changed
+
+
+@contextmanager
+def _not_found(location: BackupLocation, target: BackupTarget) -> Iterator[None]:
+    try:
+        yield
+    except ResticError as error:
+        raise NotFound(f"{location.volume or 'the swarm'} at {target.name}: {error}") from None
+
+
+def _check_free(tables: ReadTables, name: str, but: str = "") -> None:
+    """No node except `but` has data under this name, or is about to. A removed node does not count."""
+    kept = (home.node_id for home in tables.volume_homes.by("name", name) if not homes.is_missing(home, tables))
+    for node in [*tables.nodes.by("volume", name), *filter(None, map(tables.nodes.get, kept))]:
+        if node.id != but:
+            raise AlreadyExists(
+                f"volume {name} exists on {node.description.hostname}, and a restore replaces nothing: "
+                "choose another name, or first remove that volume or its lost node"
+            )
+
+
+def _check_no_copy(tables: ReadTables, name: str) -> None:
+    """A lost volume's copy is probably newer than its backup, and the restored volume's rounds would overwrite it."""
+    for node in tables.nodes.by("volume", f"{name}.copy") if tables.volume_homes.by("name", name) else ():
+        raise AlreadyExists(
+            f"volume {name} has a copy on {node.description.hostname}: go on from it with `flota volume promote "
+            f"{name}`, restore under another name, or first remove {name}.copy"
+        )
+
+
+def _take_homes(tx: Transaction, name: str, node: Node) -> None:
+    """Tasks that wait for a lost volume of this name go on with the restored one, under a new epoch."""
+    try:
+        _check_free(tx, name, but=node.id)
+    except AlreadyExists:
+        raise AlreadyExists(
+            f"volume {name} is restored on {node.description.hostname}, but meanwhile another node has got one of "
+            "that name, which tasks may use instead: see `flota volume ls`"
+        ) from None
+    for home in tx.volume_homes.by("name", name):
+        changed = copy.deepcopy(home)
+        # Also on the same node: copies of the former data must be older.
+        changed.epoch += 1
+        changed.node_id, changed.hostname = node.id, node.description.hostname or node.id
+        tx.update(changed)

@@ -1,0 +1,141 @@
+"""Which backups the store asks for, and which node has each volume's data. Pure."""
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from flota.manager.store import ReadTables
+from flota.manager.volumes.homes import last_run, mounting, own_home
+from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.backup_rules import mount_of
+from flota.specs.volumes.writers import is_only_writer
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.specs_pb2 import BackupPlan
+from flota.v1.task_states import is_replica
+from flota.v1.types_pb2 import Mount, NodeState, TaskState
+
+_SHARES = ("nfs", "nfs4", "cifs", "smb3")
+
+
+@dataclass(frozen=True)
+class Series:
+    """The backups of one volume, or of the swarm (no volume, no node), to the target of `plan`."""
+
+    plan: BackupPlan
+    volume: str = ""
+    node_id: str = ""
+    # Other nodes have other data under the same name.
+    per_node: bool = False
+    service: Service | None = None
+
+    @property
+    def id(self) -> str:
+        """That of its BackupStatus."""
+        key = f"{self.plan.to} {self.volume} {self.node_id if self.per_node else ''}"
+        return hashlib.sha256(key.encode()).hexdigest()[:25]
+
+
+def planned(tables: ReadTables) -> dict[str, Series]:
+    """By id. Where several services plan the same series, the first by name counts."""
+    found: dict[str, Series] = {}
+    for target in tables.backup_targets:
+        if target.swarm.schedule:
+            plan = BackupPlan(to=target.name)
+            plan.MergeFrom(target.swarm)
+            found[Series(plan).id] = Series(plan)
+        services = tables.services.by("backup_target", target.name)
+        for service in sorted(services, key=lambda one: one.spec.annotations.name):
+            for plan in service.spec.backups:
+                if plan.to == target.name and (mount := mount_of(plan, service.spec)) is not None:
+                    for series in _of_mount(plan, service, mount, tables):
+                        found.setdefault(series.id, series)
+    return found
+
+
+def _of_mount(plan: BackupPlan, service: Service, mount: Mount, tables: ReadTables) -> Iterator[Series]:
+    """A volume that no task has created yet has none."""
+    tasks = list(filter(is_replica, tables.tasks.by("service", service.id)))
+    wanted = [task for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE]
+    blank = Task(service_id=service.id, service_annotations=service.spec.annotations)
+    for name in sorted({expand(mount.source, blank, None, slot) for slot in _slots(service, tasks, tables)}):
+        holders, homes = tables.nodes.by("volume", name), tables.volume_homes.by("name", name)
+        if is_only_writer(service.spec, mount) or is_share(name, holders) or (mount.read_only and homes):
+            home = own_home(name, service.spec.annotations.name, tables) or next(iter(homes), None)
+            task = last_run(name, service, tables)
+            if node_id := home.node_id if home else task.node_id if task else _any_ready(holders):
+                yield Series(plan, name, node_id, service=service)
+        else:
+            used = {task.node_id for task in wanted}
+            yield from (Series(plan, name, node.id, True, service) for node in holders if not used or node.id in used)
+
+
+def _slots(service: Service, tasks: list[Task], tables: ReadTables) -> set[str]:
+    """The values of {{.Task.Slot}}, which for a global service are ids of nodes."""
+    if service.spec.HasField("global") or service.spec.HasField("global_job"):
+        return {node.id for node in tables.nodes}
+    # A task that has failed for good is no longer wanted, and its slot still has its data.
+    kept = (task.slot for task in tasks if task.desired_state != TaskState.TASK_STATE_REMOVE)
+    return set(map(str, set(kept) or range(1, max(replicas_of(service), 1) + 1)))
+
+
+def is_share(name: str, holders: list[Node]) -> bool:
+    """Whether the nodes mount the volume from a server."""
+    volumes = (volume for node in holders for volume in node.description.volumes if volume.name == name)
+    return any(volume.options.get("type") in _SHARES for volume in volumes)
+
+
+def _any_ready(nodes: list[Node]) -> str:
+    best = min(nodes, key=lambda node: (node.status.state != NodeState.NODE_STATE_READY, node.id), default=None)
+    return best.id if best is not None else ""
+
+
+def on_request(tables: ReadTables, target: str, volume: str, node_id: str) -> Series:
+    """The series of a backup that a user asks for. A volume's plan for another target lends its commands.
+
+    Raises NotFound, FailedPrecondition (the node is ambiguous).
+    """
+    plan = BackupPlan(to=target)
+    known = [one for one in planned(tables).values() if one.volume == volume and node_id in ("", one.node_id)]
+    if not volume:
+        return next((one for one in known if one.plan.to == target), Series(plan))
+    holders = tables.nodes.by("volume", volume)
+    homes = {home.node_id for home in tables.volume_homes.by("name", volume)}
+    places = {one.node_id for one in known} or homes
+    if not places:
+        places = {_any_ready(holders)} if is_share(volume, holders) else {node.id for node in holders}
+    if not places or (node_id and node_id not in places | {node.id for node in holders}):
+        raise NotFound(f"no such volume{' on that node' if node_id else ''}: {volume}")
+    if not node_id and len(places) > 1:
+        names = ", ".join(sorted(node.description.hostname for node in holders))
+        raise FailedPrecondition(f"volume {volume} is on {names}: say which with --node")
+    if same := next((one for one in known if one.plan.to == target), None):
+        return same
+    if known:
+        other = known[0]
+        plan = BackupPlan(to=target, before=other.plan.before, after=other.plan.after, live=other.plan.live)
+        if other.plan.HasField("pause"):
+            plan.pause.CopyFrom(other.plan.pause)
+        return Series(plan, volume, other.node_id, other.per_node, other.service)
+    node_id = node_id or next(iter(places))
+    users = mounting(volume, tables.tasks.by("node", node_id))
+    writer = min(users, key=lambda task: (not _runs(task), _only_reads(task, volume), task.id), default=None)
+    is_single = places == {node_id} or is_share(volume, holders)
+    return Series(plan, volume, node_id, not is_single, tables.services.get(writer.service_id) if writer else None)
+
+
+def running_task(series: Series, tables: ReadTables) -> Task | None:
+    """The task in which the plan's commands run."""
+    tasks = tables.tasks.by("service", series.service.id) if series.service is not None else []
+    there = (task for task in tasks if task.node_id == series.node_id and _runs(task))
+    # A canary may be removed between the plan's two commands.
+    return min(mounting(series.volume, there), key=lambda task: not is_replica(task), default=None)
+
+
+def _runs(task: Task) -> bool:
+    return task.status.state == TaskState.TASK_STATE_RUNNING and task.desired_state <= TaskState.TASK_STATE_COMPLETE
+
+
+def _only_reads(task: Task, volume: str) -> bool:
+    return all(mount.read_only for mount in task.spec.container.mounts if expand(mount.source, task, None) == volume)

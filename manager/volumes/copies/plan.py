@@ -1,0 +1,234 @@
+"""Which volumes are copied, to which nodes, and when their copies are behind. Pure; times are wall seconds."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds, timestamp
+from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes.homes import own_home
+from flota.specs.constraints import node_fits
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.copies import every, is_copied
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeCopy, VolumeHome, VolumeMove
+from flota.v1.platforms import platform_fits
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState
+
+# Seconds for which a node that is down keeps its place: a new copy elsewhere is a transfer of the whole volume.
+_AWAITED = 60.0
+# A copy is behind after so many periods, but not within fewer seconds.
+_PERIODS, _LEAST_AGE = 3, 15.0
+
+
+@dataclass(frozen=True)
+class Group:
+    """The copied volumes of one slot of a service. They are frozen, copied and promoted together."""
+
+    service: Service
+    slot: int
+    # One of their mounts, which all say the same about copies.
+    mount: Mount
+    homes: tuple[VolumeHome, ...]
+
+    @property
+    def key(self) -> tuple[tuple[str, str, int], ...]:
+        """Changes with any of the homes."""
+        return tuple((home.id, home.node_id, home.epoch) for home in self.homes)
+
+    @property
+    def node_id(self) -> str:
+        return self.homes[0].node_id
+
+
+def groups(services: Iterable[Service], tables: ReadTables) -> Iterator[Group]:
+    """A volume that several services want copied is in the group of the first."""
+    seen: set[str] = set()
+    for service in sorted(services, key=lambda one: one.id):
+        mounts = list(filter(is_copied, service.spec.task.container.mounts))
+        slots = {1, *(task.slot for task in tables.tasks.by("service", service.id))} if mounts else ()
+        for slot in sorted(slots):
+            task = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=slot)
+            names = sorted({expand(mount.source, task, None) for mount in mounts})
+            found = (own_home(name, service.spec.annotations.name, tables) for name in names)
+            homes = tuple(home for home in found if home is not None and home.id not in seen)
+            seen.update(home.id for home in homes)
+            if homes:
+                yield Group(service, slot, mounts[0], homes)
+
+
+def common_copies(homes: Iterable[VolumeHome]) -> list[VolumeCopy]:
+    """The copies that have all these volumes as of one round, newest first."""
+    first, *others = homes
+    return [
+        copy
+        for copy in first.copies
+        if all(
+            any((one.node_id, one.serial) == (copy.node_id, copy.serial) for one in other.copies) for other in others
+        )
+    ]
+
+
+def move_target(home: VolumeHome) -> str:
+    """The node that gets the passes of a move, and no rounds meanwhile; empty if there is none."""
+    return home.move.target_id if home.move.phase in (VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING) else ""
+
+
+def is_handed_over(home: VolumeHome) -> bool:
+    """Whether the writer is stopped for a move, which a round must not delay."""
+    return home.move.phase == VolumeMove.PHASE_STOPPING
+
+
+def is_ready(node: Node | None) -> bool:
+    """Whether the node answers."""
+    return node is not None and node.status.state == NodeState.NODE_STATE_READY
+
+
+def reports(node: Node, name: str) -> bool:
+    """Whether the node has said that it has a directory of that name."""
+    return any(volume.name == name for volume in node.description.volumes)
+
+
+def may_run(service: Service, node: Node) -> bool:
+    """Whether the service's task could go on from a copy on the node."""
+    placement = service.spec.task.placement
+    return (
+        node.spec.availability == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        and node_fits(placement.constraints, node)
+        and platform_fits([(one.os, one.architecture) for one in placement.platforms], node)
+    )
+
+
+def copy_holders(group: Group, tables: ReadTables, now: float, failing: Collection[str] = ()) -> list[Node]:
+    """The nodes that are to have copies. One that has a copy stays while it is away for a moment.
+
+    A node that could not run the task gets no new copy, and keeps one only if there is no better place.
+    """
+    has_copy = {copy.node_id for home in group.homes for copy in home.copies}
+    load = Counter(copy.node_id for home in tables.volume_homes for copy in home.copies)
+    overwritten = {move_target(home) for home in group.homes}
+
+    def has_files(node: Node) -> bool:
+        return node.id in has_copy or is_retiring(node, group) or reports(node, f"{group.homes[0].name}.copy")
+
+    def is_candidate(node: Node) -> bool:
+        if node.id == group.node_id or node.id in overwritten or not node.description.copies_volumes:
+            return False
+        if not is_ready(node):
+            is_gone = node.status.state == NodeState.NODE_STATE_DOWN and now > seconds(node.status.since) + _AWAITED
+            return node.id in has_copy and not is_gone
+        return may_run(group.service, node) or has_files(node)
+
+    def rank(node: Node) -> tuple[bool, bool, bool, bool, int, str]:
+        is_unfit = not may_run(group.service, node)
+        return node.id in failing, is_unfit, node.id not in has_copy, not has_files(node), load[node.id], node.id
+
+    return sorted(filter(is_candidate, tables.nodes), key=rank)[: group.mount.volume_copies - 1]
+
+
+def oldest_allowed(mount: Mount) -> float:
+    """The age from which a copy is behind."""
+    return max(_PERIODS * every(mount), _LEAST_AGE)
+
+
+def is_retiring(node: Node, group: Group) -> bool:
+    """Whether a move is about to put the node's former directory in the place of its copy."""
+    return any(home.move.phase == VolumeMove.PHASE_ARRIVED and home.move.source_id == node.id for home in group.homes)
+
+
+def why_no_round(group: Group, tables: ReadTables) -> str:
+    """Empty if the home can be asked for a round."""
+    node, first = tables.nodes.get(group.node_id), group.homes[0]
+    if any(home.node_id != group.node_id for home in group.homes):
+        return f"the volumes of its task are on different nodes: {', '.join(home.name for home in group.homes)}"
+    if node is None or not is_ready(node):
+        return f"its home {first.hostname} " + ("was removed" if node is None else "does not answer")
+    missing = [home.name for home in group.homes if not reports(node, home.name)]
+    return f"its home {first.hostname} has no volume {missing[0]}" if missing else ""
+
+
+def trouble(group: Group, tables: ReadTables, holders: list[Node], fault: str, since: float, now: float) -> str:
+    """Why the copies are behind; empty if they are not. `fault` is the last round's; the group exists `since` then."""
+    limit, wanted = oldest_allowed(group.mount), group.mount.volume_copies - 1
+    copies = [copy for copy in common_copies(group.homes) if tables.nodes.get(copy.node_id) is not None]
+    if sum(now - seconds(copy.taken_at) <= limit for copy in copies) >= wanted:
+        return ""
+    if now - since <= limit and not group.homes[0].copy_trouble:
+        return ""
+    if why := why_no_round(group, tables):
+        return why
+    if len(holders) < wanted and any(map(move_target, group.homes)):
+        return "it is being moved to a node that has a copy, or would get one"
+    if len(holders) < wanted:
+        return f"{wanted} other nodes are needed that are active and may run the service; there are {len(holders)}"
+    if silent := [node.description.hostname for node in holders if not is_ready(node)]:
+        return f"{', '.join(silent)} does not answer"
+    return fault or f"a round takes longer than {limit:g} s"
+
+
+def changed(home: VolumeHome) -> VolumeHome:
+    """A copy of the message, to be written."""
+    copy = VolumeHome()
+    copy.CopyFrom(home)
+    return copy
+
+
+def record(
+    tx: Transaction, group: Group, nodes: Collection[Node], kept: Collection[str], serial: int, at: float
+) -> bool:
+    """Record that `nodes` have the state of a round that began `at`. False if a home has changed since.
+
+    Older copies are forgotten when all nodes that are to be `kept` have this state.
+    """
+    homes = [tx.volume_homes.get(home.id) for home in group.homes]
+    if tuple((home.id, home.node_id, home.epoch) for home in homes if home is not None) != group.key:
+        return False
+    for home in filter(None, homes):
+        reached = [node for node in nodes if node.id != move_target(home)]
+        fresh = [
+            VolumeCopy(
+                node_id=node.id, hostname=node.description.hostname, epoch=home.epoch, serial=serial,
+                taken_at=timestamp(at),
+            )
+            for node in reached
+        ]  # fmt: skip
+        ids = {node.id for node in reached}
+        is_complete = ids.issuperset(kept) and len(ids) >= group.mount.volume_copies - 1
+        older = [] if is_complete else [copy for copy in home.copies if copy.node_id not in ids]
+        written = changed(home)
+        del written.copies[:]
+        written.copies.extend(sorted([*fresh, *older], key=lambda copy: (-copy.epoch, -copy.serial)))
+        tx.update(written)
+    return True
+
+
+def set_trouble(tx: Transaction, group: Group, text: str) -> None:
+    """Store why the copies are behind."""
+    for home in filter(None, (tx.volume_homes.get(one.id) for one in group.homes)):
+        if home.copy_trouble != text:
+            written = changed(home)
+            written.copy_trouble = text
+            tx.update(written)
+
+
+def is_wanted_copied(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether a writer of the volume may ask for copies of it."""
+    writers = filter(None, map(tables.services.by_name, home.writers))
+    mounts = (mount for writer in writers for mount in writer.spec.task.container.mounts if is_copied(mount))
+    return any("{{" in mount.source or mount.source == home.name for mount in mounts)
+
+
+def is_copied_no_longer(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether the home has copies that its writers do not ask for. Without a writer they are kept in mind."""
+    has_writer = any(tables.services.by_name(writer) is not None for writer in home.writers)
+    return has_writer and bool(home.copies) and not is_wanted_copied(home, tables)
+
+
+def tidy(tx: Transaction, home_id: str) -> None:
+    """For a home that is in no group: nothing is behind, and copies that are not wanted are forgotten."""
+    if (home := tx.volume_homes.get(home_id)) is not None:
+        written = changed(home)
+        written.copy_trouble = ""
+        if is_copied_no_longer(home, tx):
+            del written.copies[:]
+        if written != home:
+            tx.update(written)

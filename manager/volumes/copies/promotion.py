@@ -1,0 +1,157 @@
+"""When a copy may take the place of a lost home, and the write that makes it so. Pure; times are wall seconds.
+
+The copy's node first makes its copy the volume; then one transaction changes home and epoch, and ends the tasks that
+were left on the former home. No task starts with the volume in between.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from flota.manager.clock import seconds
+from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes.copies import plan
+from flota.manager.volumes.homes import mounting
+from flota.manager.volumes.leases import rules as leases
+from flota.manager.volumes.moves.readers import replace_readers
+from flota.rpc.errors import FailedPrecondition
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.copies import every
+from flota.v1.objects_pb2 import Node, Task, VolumeCopy, VolumeHome
+from flota.v1.task_states import is_terminal, task_name
+from flota.v1.types_pb2 import NodeState, OnLoss, TaskState
+
+# A copy that was older at the loss than so many periods, and so many seconds, is promoted only by a user.
+_PERIODS, _LEAST_AGE = 10, 600.0
+
+
+@dataclass(frozen=True)
+class Promotion:
+    """`homes` go to the node of `copy`; `writers` may still run on their former home."""
+
+    homes: tuple[VolumeHome, ...]
+    copy: VolumeCopy
+    writers: tuple[Task, ...]
+
+
+def is_lost(homes: Sequence[VolumeHome], tables: ReadTables) -> bool:
+    """Whether their node is down or removed, or answers without one of them."""
+    node = tables.nodes.get(homes[0].node_id)
+    if node is None or node.status.state == NodeState.NODE_STATE_DOWN:
+        return True
+    return plan.is_ready(node) and not all(plan.reports(node, home.name) for home in homes)
+
+
+def _writers(homes: Sequence[VolumeHome], tables: ReadTables) -> tuple[Task, ...]:
+    names = {home.name for home in homes}
+    return tuple(
+        task
+        for task in tables.tasks.by("node", homes[0].node_id)
+        if not is_terminal(task)
+        and any(not one.read_only and expand(one.source, task, None) in names for one in task.spec.container.mounts)
+    )
+
+
+def choose(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str = "") -> Promotion:
+    """The promotion of the copy on that node, or of the newest. Raises FailedPrecondition."""
+    name, former = homes[0].name, homes[0].hostname
+    if any(home.node_id != homes[0].node_id for home in homes) or not is_lost(homes, tables):
+        raise FailedPrecondition(
+            f"the home {former} of volume {name} is not lost: `flota volume move` changes it and loses no write"
+        )
+    writers = _writers(homes, tables)
+    for task in writers:
+        if task.holds_lease:
+            raise FailedPrecondition(f"{task_name(task)} still has its lease on {former}: try again when it has ended")
+        if plan.is_ready(tables.nodes.get(task.node_id)):
+            raise FailedPrecondition(f"{task_name(task)} still uses volume {name} on {former}: stop its service first")
+    return Promotion(tuple(homes), _copy(homes, tables, node_id), writers)
+
+
+def _copy(homes: Sequence[VolumeHome], tables: ReadTables, node_id: str) -> VolumeCopy:
+    name, unusable = homes[0].name, {homes[0].node_id, *map(plan.move_target, homes)}
+    copies = [copy for copy in plan.common_copies(homes) if copy.node_id not in unusable]
+    if not copies:
+        raise FailedPrecondition(f"volume {name} has no whole copy")
+    where = ", ".join(copy.hostname for copy in copies)
+    named = [copy for copy in copies if copy.node_id == node_id]
+    if node_id and not named:
+        raise FailedPrecondition(f"that node has no whole copy of volume {name}; there is one on {where}")
+    # An older state is taken only when a user names its node.
+    newest = named or [copy for copy in copies if (copy.epoch, copy.serial) == (copies[0].epoch, copies[0].serial)]
+    usable = [copy for copy in newest if plan.is_ready(tables.nodes.get(copy.node_id))]
+    if not usable:
+        others = f"; --node chooses among {where}" if len(copies) > len(newest) else ""
+        raise FailedPrecondition(f"{newest[0].hostname}, which has the copy of volume {name}, does not answer{others}")
+    return max(usable, key=lambda copy: _suits(homes[0], tables.nodes.get(copy.node_id), tables))
+
+
+def _suits(home: VolumeHome, node: Node | None, tables: ReadTables) -> bool:
+    services = filter(None, map(tables.services.by_name, home.writers))
+    return node is not None and all(plan.may_run(service, node) for service in services)
+
+
+def is_awaited(group: plan.Group, tables: ReadTables, now: float) -> bool:
+    """Whether on-loss=copy asks for a promotion: a task waits for the volumes, and their node does not just reboot."""
+    if group.mount.volume_on_loss != OnLoss.ON_LOSS_COPY or not is_lost(group.homes, tables):
+        return False
+    node = tables.nodes.get(group.node_id)
+    if node is not None and (node.description.shutting_down or now < seconds(node.status.replace_after)):
+        return False
+    tasks = mounting(group.homes[0].name, tables.tasks.by("slot", (group.service.id, group.slot)))
+    return any(not task.node_id and task.desired_state <= TaskState.TASK_STATE_COMPLETE for task in tasks)
+
+
+def choose_unattended(group: plan.Group, tables: ReadTables, now: float) -> Promotion:
+    """As `choose`, but only if every writer is known to have stopped, and little is lost. Raises FailedPrecondition."""
+    promotion = choose(group.homes, tables)
+    name, copy = group.homes[0].name, promotion.copy
+    advice = f"`flota volume promote {name}` goes on from the copy"
+    if promotion.writers:
+        raise FailedPrecondition(f"{task_name(promotion.writers[0])} has no lease, and may still write; {advice}")
+    if not _suits(group.homes[0], tables.nodes.get(copy.node_id), tables):
+        raise FailedPrecondition(f"{copy.hostname}, which has the copy, may not run the service; {advice}")
+    node = tables.nodes.get(group.node_id)
+    lost_at = seconds(node.status.since) if node is not None and not plan.is_ready(node) else now
+    if lost_at - seconds(copy.taken_at) > (limit := max(_PERIODS * every(group.mount), _LEAST_AGE)):
+        raise FailedPrecondition(f"the copy was more than {limit:g} s old when the home was lost; {advice}")
+    return promotion
+
+
+def promote(tx: Transaction, promotion: Promotion, unattended: bool, now: float) -> None:
+    """The write, once the copy's node has made it the volume. Raises FailedPrecondition if that is outdated."""
+    copy, former_id = promotion.copy, promotion.homes[0].node_id
+    homes = [home for one in promotion.homes if (home := tx.volume_homes.get(one.id)) is not None]
+    if [home.epoch for home in homes] != [home.epoch for home in promotion.homes]:
+        raise FailedPrecondition(f"the home of volume {promotion.homes[0].name} has changed meanwhile")
+    present = choose(homes, tx, copy.node_id)
+    if present.copy != copy or (unattended and present.writers):
+        raise FailedPrecondition(f"the home of volume {homes[0].name} was back meanwhile")
+    if (former := tx.nodes.get(former_id)) is not None:
+        # If it has returned, it may have been given a task.
+        tx.require(former)
+    for task in present.writers:
+        leases.end(tx, task.id, f"its volume was promoted on {copy.hostname}", now)
+    for home in homes:
+        tx.update(_promoted(home, copy))
+        replace_readers(tx, copy.node_id, [home.name], f"volume {home.name} was promoted here", now)
+
+
+def _promoted(home: VolumeHome, copy: VolumeCopy) -> VolumeHome:
+    written = plan.changed(home)
+    written.node_id, written.hostname, written.epoch = copy.node_id, copy.hostname, home.epoch + 1
+    written.promoted.CopyFrom(copy)
+    written.former_homes.add(node_id=home.node_id, hostname=home.hostname, epoch=home.epoch)
+    del written.copies[:]
+    # A newer copy has writes that the volume will never have.
+    older = (one for one in home.copies if (one.epoch, one.serial) <= (copy.epoch, copy.serial))
+    written.copies.extend(one for one in older if one.node_id != copy.node_id)
+    return written
+
+
+def forget_former(tx: Transaction, home_id: str, former: VolumeCopy) -> None:
+    """Its directory was set aside, or its node is gone."""
+    home = tx.volume_homes.get(home_id)
+    if home is not None and former in home.former_homes:
+        written = plan.changed(home)
+        written.former_homes.remove(former)
+        tx.update(written)

@@ -1,0 +1,133 @@
+"""Keeps one group of volumes copied: a round in each period, recorded in the store when the copies have it."""
+
+import asyncio
+from collections import Counter
+from contextlib import AsyncExitStack
+from functools import partial
+
+import structlog
+
+from flota.base.background import cancel
+from flota.manager.clock import Clock, seconds
+from flota.manager.store import Store, StoreError
+from flota.manager.volumes.copies import plan
+from flota.manager.volumes.copies.nodes import CopyNodes, Link
+from flota.rpc.errors import FlotaError
+from flota.specs.volumes.copies import every, pause
+from flota.v1.objects_pb2 import Node
+from flota.v1.volume_moves import MOVE_SERIALS
+
+_log = structlog.get_logger("copies")
+# Seconds after a failure; they double up to the period. And between two rounds at least.
+_RETRY, _REST = 1.0, 0.5
+# After so many failures in a row another node is preferred, for so many seconds.
+_FAILURES, _AVOIDED = 3, 300.0
+
+
+class Rounds:
+    """`follow` it with the group as it is, and `stop` it."""
+
+    def __init__(self, store: Store, clock: Clock, nodes: CopyNodes, group: plan.Group) -> None:
+        self.since = clock.now()
+        # Why the last round failed, on any node; empty if it did not.
+        self.fault = ""
+        self._store = store
+        self._clock = clock
+        self._nodes = nodes
+        self._group = group
+        self._holders: list[Node] = []
+        self._targets: dict[str, Node] = {}
+        self._running: asyncio.Task[None] | None = None
+        self._serial = self._rate = 0
+        self._failures = Counter[str]()
+        self._avoided_until: dict[str, float] = {}
+
+    @property
+    def failing(self) -> set[str]:
+        """Nodes that have refused copies again and again."""
+        return {id for id, until in self._avoided_until.items() if self._clock.now() < until}
+
+    async def follow(self, group: plan.Group, holders: list[Node]) -> None:
+        """Copy to those of `holders` that answer. Raises what a defect has ended the rounds with."""
+        if self._running is not None and self._running.done():
+            self._running.result()
+        is_possible = not plan.why_no_round(group, self._store) and not any(map(plan.is_handed_over, group.homes))
+        ready = [node for node in holders if plan.is_ready(node) and not plan.is_retiring(node, group)]
+        targets = {node.id: node for node in ready if is_possible}
+        rate = cluster.spec.volume_move_rate if (cluster := self._store.cluster) is not None else 0
+        if targets.keys() != self._targets.keys() or group.mount != self._group.mount or rate != self._rate:
+            await self.stop()
+        self._group, self._holders, self._targets, self._rate = group, holders, targets, rate
+        if targets and self._running is None:
+            self._running = asyncio.create_task(self._run(), name=f"copies of {group.homes[0].name}")
+
+    async def stop(self) -> None:
+        """End the round that is under way. Each copy keeps a whole state."""
+        running, self._running = self._running, None
+        await cancel(running)
+
+    async def _run(self) -> None:
+        wait = _RETRY
+        while True:
+            await asyncio.sleep(self._until_due())
+            try:
+                async with AsyncExitStack() as stack:
+                    link = await self._nodes.link(self._stored().homes, list(self._targets), stack)
+                    while await self._round(link):
+                        wait = _RETRY
+            except (FlotaError, StoreError) as error:
+                self.fault = str(error)
+            _log.warning("a round of copying failed", volume=self._group.homes[0].name, reason=self.fault)
+            await asyncio.sleep(wait)
+            wait = min(wait * 2, every(self._group.mount))
+
+    def _stored(self) -> plan.Group:
+        """The group with the copies that are recorded now."""
+        group = self._group
+        now = [self._store.volume_homes.get(home.id) for home in group.homes]
+        homes = (new if new and new.epoch == old.epoch else old for old, new in zip(group.homes, now, strict=True))
+        return plan.Group(group.service, group.slot, group.mount, tuple(homes))
+
+    def _until_due(self) -> float:
+        """After a change of the leader the period goes on. A node without a copy gets one at once."""
+        taken = {copy.node_id: seconds(copy.taken_at) for copy in plan.common_copies(self._stored().homes)}
+        period, failed = every(self._group.mount), +self._failures
+        # A node that fails does not make the writer pause more often than was asked for.
+        oldest = min([taken.get(id, 0.0) for id in self._targets if id not in failed or id in taken], default=0.0)
+        last = max(taken.values(), default=0.0) if failed else oldest
+        return min(max(0.0, last + period - self._clock.now()), period)
+
+    async def _round(self, link: Link) -> bool:
+        """One round, and the wait for the next. False if the link has to be made anew."""
+        group, time = self._stored(), asyncio.get_running_loop().time
+        if any(plan.move_target(home) in self._targets for home in group.homes):
+            # A round tells the node that the one before was recorded, and none is for a move's target.
+            return False
+        recorded = max(
+            (one.serial for home in group.homes for one in home.copies if one.serial < MOVE_SERIALS), default=0
+        )
+        # The store's index rises from leader to leader, also when no round could be recorded.
+        self._serial = serial = max(self._serial, recorded, self._store.index) + 1
+        began, at = time(), self._clock.now()
+        outcome = await link.round(group.homes, serial, pause(group.mount), self._rate)
+        faults = (f"{self._targets[id].description.hostname}: {why}" for id, why in sorted(outcome.faults.items()))
+        self.fault = outcome.no_state or "; ".join(faults)
+        if outcome.no_state:
+            _log.warning("no state of a volume was taken", volume=group.homes[0].name, reason=outcome.no_state)
+        else:
+            self._count(set(outcome.faults))
+            reached = [node for id, node in self._targets.items() if id not in outcome.faults]
+            kept = [node.id for node in self._holders]
+            write = partial(plan.record, group=group, nodes=reached, kept=kept, serial=serial, at=at)
+            if reached and not await self._store.update(write):
+                self.fault = "its home has changed"
+                return False
+        if not outcome.faults:
+            await asyncio.sleep(max(began + every(group.mount) - time(), _REST))
+        return not outcome.faults
+
+    def _count(self, failed: set[str]) -> None:
+        for id in self._targets:
+            self._failures[id] = self._failures[id] + 1 if id in failed else 0
+            if self._failures[id] >= _FAILURES:
+                self._avoided_until[id] = self._clock.now() + _AVOIDED

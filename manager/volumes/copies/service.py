@@ -1,0 +1,59 @@
+"""The VolumeCopies service on the leader: what users see of homes and copies, and `volume promote`."""
+
+from typing import Any
+
+from flota.manager.clock import Clock, timestamp
+from flota.manager.store import Store
+from flota.manager.volumes.copies import promotion
+from flota.manager.volumes.copies.loop import Copies
+from flota.rpc.errors import FailedPrecondition, NotFound
+from flota.v1.objects_pb2 import VolumeHome
+from flota.v1.volume_copies_pb2 import ListHomesRequest, ListHomesResponse, PromoteVolumeRequest, PromoteVolumeResponse
+from flota.v1.volume_copies_pb2_grpc import VolumeCopiesServicer
+
+
+class VolumeCopies(VolumeCopiesServicer):
+    """Register it on a manager's servers."""
+
+    def __init__(self, store: Store, clock: Clock, copies: Copies) -> None:
+        self._store = store
+        self._clock = clock
+        self._copies = copies
+
+    async def ListHomes(self, request: ListHomesRequest, context: Any) -> ListHomesResponse:
+        """Raises Unavailable."""
+        await self._store.catch_up()
+        names = set(request.names)
+        homes = [home for home in self._store.volume_homes if not names or home.name in names]
+        return ListHomesResponse(homes=homes, now=timestamp(self._clock.now()))
+
+    async def PromoteVolume(self, request: PromoteVolumeRequest, context: Any) -> PromoteVolumeResponse:
+        """Raises NotFound, FailedPrecondition, Unavailable."""
+
+        def choose() -> promotion.Promotion:
+            return promotion.choose(self._together(request.name), self._store, request.node_id)
+
+        await self._store.catch_up()
+        chosen = choose() if request.dry_run else await self._copies.promote(choose, False)
+        return PromoteVolumeResponse(
+            names=[home.name for home in chosen.homes],
+            former_hostname=chosen.homes[0].hostname,
+            copy=chosen.copy,
+            now=timestamp(self._clock.now()),
+            writer_may_run=bool(chosen.writers),
+        )
+
+    def _together(self, name: str) -> tuple[VolumeHome, ...]:
+        """The volume's home, and those that were copied in the same rounds."""
+        homes = self._store.volume_homes.by("name", name)
+        if not homes:
+            raise NotFound(f"volume {name} has no home: no task has been its only writer")
+        home = max(homes, key=lambda one: len(one.copies))
+        if not home.copies:
+            raise FailedPrecondition(f"volume {name} has no whole copy; copies=2 on its mount makes one")
+        others = [
+            other
+            for other in self._store.volume_homes.by("node", home.node_id)
+            if other.id != home.id and other.copies == home.copies and set(other.writers) & set(home.writers)
+        ]
+        return (home, *sorted(others, key=lambda one: one.name))

@@ -1,0 +1,183 @@
+"""Keeps the homes of volumes true after the placement that set them (volumes/homes.py).
+
+A home is where its writer ran last. That gives homes to the volumes of an upgraded swarm, and takes a home
+back when a task that was set aside runs on instead of its stand-in. A node that was removed and has joined again under
+its hostname gets its homes back. A home without a volume is deleted.
+"""
+
+import copy
+from collections.abc import Iterable, Iterator
+
+import structlog
+
+from flota.manager.clock import Clock
+from flota.manager.store import Event, ReadTables, Store, StoreError, Transaction
+from flota.manager.volumes import homes
+from flota.manager.volumes.users import services_naming
+from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.rpc.errors import FlotaError
+from flota.specs.services.replicas import most_replicas
+from flota.specs.volumes.writers import is_only_writer, written_alone
+from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
+from flota.v1.store_pb2 import StoreAction
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import TaskState
+
+_log = structlog.get_logger("homes")
+
+
+def follow_writer(tx: Transaction, task_id: str) -> None:
+    """Put the homes of the task's volumes where it is, if it is the one that ran with them last."""
+    task = tx.tasks.get(task_id)
+    if task is None or not homes.has_run(task) or task.desired_state == TaskState.TASK_STATE_REMOVE:
+        return
+    service, node = tx.services.get(task.service_id), tx.nodes.get(task.node_id)
+    if service is None or node is None:
+        return
+    writer = service.spec.annotations.name
+    for name, mount in homes.local_volumes(task, tx).items():
+        own = homes.own_home(name, writer, tx)
+        if not is_only_writer(service.spec, mount) or (own is not None and own.node_id == node.id):
+            continue
+        tasks = homes.mounting(name, tx.tasks.by("service", service.id))
+        if own is None:
+            last = homes.last_run(name, service, tx)
+            is_last = last is not None and last.id == task.id
+        else:
+            is_last = _is_live(task) and all(other.node_id in ("", node.id) for other in tasks if _is_live(other))
+        # Until a service that was scaled to one has lost the others, it is not known which of them stays.
+        if is_last and len({other.slot for other in tasks if _is_live(other)}) <= 1:
+            tx.require(task)
+            homes.settle(tx, name, writer, node, task.id)
+
+
+def _is_live(task: Task) -> bool:
+    return task.desired_state <= TaskState.TASK_STATE_COMPLETE and not is_terminal(task)
+
+
+def tend(tx: Transaction, home_id: str) -> None:
+    """Record that a home has data, delete one that has no volume, or give it to its node under that one's new id."""
+    home = tx.volume_homes.get(home_id)
+    if home is None:
+        return
+    if tx.nodes.get(home.node_id) is not None:
+        if (epoch := _used_in_epoch(home, tx)) != home.used_in_epoch:
+            home = copy.deepcopy(home)
+            home.used_in_epoch = epoch
+            (tx.remove if homes.is_void(home, tx) else tx.update)(home)
+        elif homes.is_void(home, tx):
+            tx.remove(home)
+    elif (node := _joined_again(home, tx)) is not None:
+        homes.write(tx, home, node)
+    elif not services_naming({home.name}, tx.services, None):
+        tx.remove(home)
+
+
+def _used_in_epoch(home: VolumeHome, tables: ReadTables) -> int:
+    """A report alone may be older than a `volume rm`; with a task that has run, it is not."""
+    writers = [service for name in home.writers if (service := tables.services.by_name(name)) is not None]
+    if not services_naming({home.name}, writers, None):
+        return 0
+    if home.used_in_epoch == home.epoch or all(
+        node.id != home.node_id for node in tables.nodes.by("volume", home.name)
+    ):
+        return home.used_in_epoch
+    tasks = (task for one in writers for task in tables.tasks.by("service", one.id) if task.node_id == home.node_id)
+    return home.epoch if any(map(homes.has_run, homes.mounting(home.name, tasks))) else home.used_in_epoch
+
+
+def _joined_again(home: VolumeHome, tables: ReadTables) -> Node | None:
+    same = [node for node in tables.nodes.by("volume", home.name) if node.description.hostname == home.hostname]
+    return same[0] if len(same) == 1 else None
+
+
+def _may_drop_volumes(old: Service, service: Service) -> bool:
+    """The previous spec's volumes are in use until its update is over."""
+    mounts = [one.task.container.mounts for one in (old.spec, service.previous_spec) if one.task.container.mounts]
+    return any(one != service.spec.task.container.mounts for one in mounts)
+
+
+class Homes(WatchLoop):
+    """A loop of the leader."""
+
+    name = "homes"
+    kinds = ("task", "node", "service", "cluster", "volume_home")
+
+    def __init__(self, store: Store, clock: Clock) -> None:
+        super().__init__(store, clock)
+        self._tasks: dict[str, None] = {}
+        self._homes: dict[str, None] = {}
+
+    def _begin(self) -> Iterator[None]:
+        self._homes = {home.id: None for home in self._store.volume_homes}
+        for service in self._store.services:
+            self._touch_service(service)
+            yield
+
+    def _touch_service(self, service: Service) -> None:
+        if written_alone(service.spec):
+            self._tasks |= {task.id: None for task in self._store.tasks.by("service", service.id)}
+
+    def _touch_homes(self, index: str, key: str) -> None:
+        self._homes |= {home.id: None for home in self._store.volume_homes.by(index, key)}
+
+    def _note(self, events: Iterable[Event]) -> None:
+        for event in events:
+            thing, old, removed = event.object, event.old, event.kind == StoreAction.KIND_REMOVE
+            if isinstance(thing, Task) and thing.spec.container.mounts:
+                self._note_task(thing, removed)
+            elif isinstance(thing, Node):
+                self._note_node(thing, old, removed)
+            elif isinstance(thing, Service) and removed:
+                nodes = self._store.nodes
+                self._homes |= {
+                    home.id: None
+                    for home in self._store.volume_homes
+                    if nodes.get(home.node_id) is None or thing.spec.annotations.name in home.writers
+                }
+            elif isinstance(thing, Service):
+                self._touch_service(thing)
+                if isinstance(old, Service) and _may_drop_volumes(old, thing):
+                    name = thing.spec.annotations.name
+                    self._homes |= {home.id: None for home in self._store.volume_homes if name in home.writers}
+            elif isinstance(thing, VolumeHome) and not removed and thing.used_in_epoch != thing.epoch:
+                self._homes[thing.id] = None
+            elif isinstance(thing, Cluster) and isinstance(old, Cluster) and old.feature_level != thing.feature_level:
+                for service in self._store.services:
+                    self._touch_service(service)
+
+    def _note_task(self, task: Task, removed: bool) -> None:
+        self._tasks[task.id] = None
+        if homes.has_run(task):
+            there = self._store.volume_homes.by("node", task.node_id)
+            self._homes |= {home.id: None for home in there if home.used_in_epoch != home.epoch}
+        if removed or not _is_live(task):
+            self._touch_homes("node", task.node_id)
+            service = self._store.services.get(task.service_id)
+            if service is not None and most_replicas(service.spec) <= 1:
+                self._touch_service(service)
+            else:
+                self._tasks |= {one.id: None for one in self._store.tasks.by("slot", (task.service_id, task.slot))}
+
+    def _note_node(self, node: Node, old: object, removed: bool) -> None:
+        is_same = isinstance(old, Node) and old.description.volumes == node.description.volumes
+        if removed or not is_same or (isinstance(old, Node) and old.status.state != node.status.state):
+            self._touch_homes("node", node.id)
+            for volume in node.description.volumes:
+                self._touch_homes("name", volume.name)
+
+    def _is_due(self) -> bool:
+        return bool(self._tasks or self._homes)
+
+    async def _round(self) -> float:
+        dirty, change = (self._tasks, follow_writer) if self._tasks else (self._homes, tend)
+        id = next(iter(dirty))
+        del dirty[id]
+        try:
+            if homes.is_stored(self._store):
+                await self._store.update(lambda tx: change(tx, id))
+        except (StoreError, FlotaError) as error:
+            _log.warning("cannot commit", reason=str(error))
+            dirty[id] = None
+            return RETRY_DELAY
+        return 0.0

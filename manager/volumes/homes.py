@@ -1,0 +1,408 @@
+"""Homes of local volumes: where a task must run to find its data, and the writes that record it (docs/volumes.md).
+
+Pure. The scheduler asks `bindings` before it chooses a node, and calls `claim` in the transaction that assigns the
+task. volumes/home_tracker.py keeps the homes up to date afterwards. Below feature level 4 no home is stored: a task is
+then bound by its service's history, and by the nodes that report the volume.
+"""
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from flota.manager.availability import availability
+from flota.manager.scheduler.demand import Binding, Demand
+from flota.manager.store import ReadTables, Transaction
+from flota.manager.volumes import external_volumes
+from flota.specs.constraints import node_fits
+from flota.specs.services.task_templates import expand
+from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
+from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome, VolumeMove
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
+from flota.v1.volume_moves import is_moving
+
+_SINCE_LEVEL = 4
+
+
+def local_volumes(task: Task, tables: ReadTables) -> dict[str, Mount]:
+    """The task's volumes whose data is on its node's disk, by name. Driver options may be known to the nodes only."""
+    found: dict[str, Mount] = {}
+    for mount in lasting_volumes(task.spec.container.mounts):
+        name = expand(mount.source, task, None)
+        if not mount.volume_driver.options and not _has_options(name, tables):
+            found[name] = found[name] if name in found and mount.read_only else mount
+    return found
+
+
+def _has_options(name: str, tables: ReadTables) -> bool:
+    holders = tables.nodes.by("volume", name)
+    return bool(holders) and all(
+        volume.options for node in holders for volume in node.description.volumes if volume.name == name
+    )
+
+
+def mounting(name: str, tasks: Iterable[Task]) -> list[Task]:
+    """Those that mount the volume."""
+    return [
+        task
+        for task in tasks
+        if any(expand(mount.source, task, None) == name for mount in lasting_volumes(task.spec.container.mounts))
+    ]
+
+
+def has_run(task: Task) -> bool:
+    """Whether the task's program is known to have been started."""
+    return task.status.state == TaskState.TASK_STATE_RUNNING or bool(task.status.container.container_id)
+
+
+def is_void(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether its node answers, and has no such volume: that was removed, or no task got as far as creating it."""
+    return is_missing(home, tables) and not _is_insured(home, tables) and not _has_data(home)
+
+
+def _has_data(home: VolumeHome) -> bool:
+    """Whether its node has had data that a service still counts on: `volume rm` cannot be why it is missing."""
+    return home.used_in_epoch == home.epoch > 0
+
+
+def _is_insured(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether a service counts on copies of it: an empty directory must then never take its place."""
+    has_copies = bool(home.copies) or home.HasField("promoted")
+    return has_copies and any(tables.services.by_name(writer) is not None for writer in home.writers)
+
+
+def is_missing(home: VolumeHome, tables: ReadTables) -> bool:
+    """Whether its node answers without the volume, and no report of it is on its way."""
+    node = tables.nodes.get(home.node_id)
+    if node is None or node.status.state != NodeState.NODE_STATE_READY or _reports(node, home.name):
+        return False
+    if home.move.phase == VolumeMove.PHASE_ARRIVED:
+        # The node's report of it is on its way.
+        return False
+    if _has_data(home) or _is_insured(home, tables):
+        return True
+    return all(is_terminal(one) and not has_run(one) for one in mounting(home.name, tables.tasks.by("node", node.id)))
+
+
+def _reports(node: Node, name: str) -> bool:
+    return any(volume.name == name for volume in node.description.volumes)
+
+
+def own_home(name: str, service_name: str, tables: ReadTables) -> VolumeHome | None:
+    """The home to which the service has written."""
+    return next((home for home in tables.volume_homes.by("name", name) if service_name in home.writers), None)
+
+
+def _home_for(name: str, service: Service, tables: ReadTables) -> VolumeHome | None:
+    homes = tables.volume_homes.by("name", name)
+    newest = max(homes, key=lambda home: (home.epoch, home.id), default=None)
+    return own_home(name, service.spec.annotations.name, tables) or newest
+
+
+def _writers(name: str, mount: Mount, service: Service, tables: ReadTables) -> list[str]:
+    """Names of the services that are the volume's only writer: the task's own, or else others."""
+    if is_only_writer(service.spec, mount):
+        return [service.spec.annotations.name]
+    return [
+        other.spec.annotations.name
+        for other in tables.services.by("volume", name)
+        if other.id != service.id and name in _names_written_alone(other)
+    ]
+
+
+def _names_written_alone(service: Service) -> set[str]:
+    first = Task(service_id=service.id, service_annotations=service.spec.annotations, slot=1)
+    return {expand(mount.source, first, None) for mount in written_alone(service.spec)}
+
+
+def _followed(task: Task, tables: ReadTables) -> Iterator[tuple[Service, str, Mount, list[str]]]:
+    """The volumes whose home the task follows, with their writers. The tasks of a global service follow none."""
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or service.spec.HasField("global") or service.spec.HasField("global_job"):
+        return
+    # What the service says now holds for tasks of its earlier versions, too.
+    present = {(mount.source, mount.target): mount for mount in service.spec.task.container.mounts}
+    for name, mount in local_volumes(task, tables).items():
+        writers = _writers(name, mount, service, tables)
+        if writers or (mount.read_only and tables.volume_homes.by("name", name)):
+            yield service, name, present.get((mount.source, mount.target), mount), writers
+
+
+def follows_volumes(task: Task, tables: ReadTables) -> bool:
+    """Whether the task mounts a volume that has a home, gets one, or binds it without one."""
+    return any(_followed(task, tables)) or any(_external_bindings(task, tables)) or any(_kept_from_global(task, tables))
+
+
+def _kept_from_global(task: Task, tables: ReadTables) -> Iterator[str]:
+    """Volumes that a task of a global service must not create: their writer would take them for its lost ones."""
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or not (service.spec.HasField("global") or service.spec.HasField("global_job")):
+        return
+    for name, mount in local_volumes(task, tables).items():
+        for home in tables.volume_homes.by("name", name):
+            rule = _rule(name, mount, service, list(home.writers), tables)
+            if home.node_id == task.node_id and _is_irreplaceable(home, rule, tables):
+                yield name
+
+
+def _external_bindings(task: Task, tables: ReadTables) -> Iterator[Binding]:
+    service = tables.services.get(task.service_id) if task.spec.container.mounts else None
+    if service is None or not (mounts := written_alone(service.spec)):
+        return
+    local = local_volumes(task, tables)
+    for mount in mounts:
+        name = expand(mount.source, task, None)
+        if name not in local and mounting(name, [task]):
+            yield from external_volumes.bindings(task, service, name, mount, last_run(name, service, tables), tables)
+
+
+def homes_of(task: Task, tables: ReadTables) -> list[VolumeHome]:
+    """The stored homes that the task follows."""
+    return [home for service, name, _, _ in _followed(task, tables) if (home := _home_for(name, service, tables))]
+
+
+def binding_homes(task: Task, tables: ReadTables) -> list[VolumeHome]:
+    """Those of them that it does not leave behind, as it would a cache."""
+    return [
+        home
+        for service, name, mount, writers in _followed(task, tables)
+        if _rule(name, mount, service, writers, tables) != OnLoss.ON_LOSS_EMPTY
+        and (home := _home_for(name, service, tables))
+    ]
+
+
+def read_elsewhere(task: Task, tables: ReadTables) -> VolumeHome | None:
+    """A home to which a reader has to go: it was placed before there was one, and sees nothing that is written.
+
+    Only if that node may take the task, and the task leaves no data of its own behind.
+    """
+    for service, name, mount, writers in _followed(task, tables):
+        home = _home_for(name, service, tables)
+        if home is None or home.node_id == task.node_id or not _has_data(home) or is_moving(home):
+            continue
+        if (
+            _rule(name, mount, service, writers, tables) in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY)
+            and all(one.read_only for one in local_volumes(task, tables).values())
+            and _may_take(task, tables.nodes.get(home.node_id))
+            and all(home.node_id in binding.node_ids for binding in bindings(task, tables))
+        ):
+            return home
+    return None
+
+
+def last_run(name: str, service: Service, tables: ReadTables) -> Task | None:
+    """The service's task that ran with the volume last, on a node that is still there."""
+    ran = [
+        task
+        for task in mounting(name, tables.tasks.by("service", service.id))
+        if has_run(task) and tables.nodes.get(task.node_id) is not None
+    ]
+
+    def order(task: Task) -> tuple[bool, bool, int, str]:
+        is_wanted = task.desired_state <= TaskState.TASK_STATE_COMPLETE
+        made = task.resumed_at if task.HasField("resumed_at") else task.meta.created_at
+        return task.desired_state != TaskState.TASK_STATE_REMOVE, is_wanted, made.ToNanoseconds(), task.id
+
+    return max(ran, key=order, default=None)
+
+
+def _places(name: str, service: Service, writers: list[str], tables: ReadTables) -> dict[str, str]:
+    """Id → hostname of the nodes that have the volume's data; empty if none has any."""
+    home = _home_for(name, service, tables)
+    is_own = home is not None and service.spec.annotations.name in home.writers
+    if not is_own:
+        for writer in filter(None, map(tables.services.by_name, writers)):
+            if own_home(name, writer.spec.annotations.name, tables) is None and (
+                task := last_run(name, writer, tables)
+            ):
+                return _hostnames(filter(None, [tables.nodes.get(task.node_id)]))
+    if home is not None and (not is_missing(home, tables) or _is_insured(home, tables)):
+        return {home.node_id: home.hostname}
+    if holders := tables.nodes.by("volume", name):
+        return _hostnames(holders)
+    # Tasks of other services that are about to create it.
+    others = (task for other in tables.services.by("volume", name) for task in tables.tasks.by("service", other.id))
+    placed = (task.node_id for task in mounting(name, others) if task.node_id and not is_terminal(task))
+    return _hostnames(filter(None, map(tables.nodes.get, placed)))
+
+
+def _hostnames(nodes: Iterable[Node]) -> dict[str, str]:
+    return {node.id: node.description.hostname or node.id for node in nodes}
+
+
+def _is_lost(name: str, node: Node | None, tables: ReadTables) -> bool:
+    """Not while the node reboots, nor while a task that uses the volume there has not been given up."""
+    if node is None:
+        return True
+    if node.status.state != NodeState.NODE_STATE_DOWN or node.description.shutting_down:
+        return False
+    there = mounting(name, tables.tasks.by("node", node.id))
+    return all(is_terminal(task) or task.desired_state > TaskState.TASK_STATE_COMPLETE for task in there)
+
+
+def _may_take(task: Task, node: Node | None) -> bool:
+    return (
+        node is not None
+        and node.status.state != NodeState.NODE_STATE_DOWN
+        and availability(node) == NodeAvailability.NODE_AVAILABILITY_ACTIVE
+        and node_fits(task.spec.placement.constraints, node)
+    )
+
+
+def bindings(task: Task, tables: ReadTables) -> tuple[Binding, ...]:
+    """For each volume that binds the task, the nodes to which it may go."""
+    found = list(_external_bindings(task, tables))
+    for service, name, mount, writers in _followed(task, tables):
+        places = _places(name, service, writers, tables)
+        rule = _rule(name, mount, service, writers, tables)
+        home = _home_for(name, service, tables)
+        if home is not None and _is_irreplaceable(home, rule, tables) and is_missing(home, tables):
+            if rule != OnLoss.ON_LOSS_EMPTY:
+                found.append(Binding(name, (), (home.hostname,), obstacle=_lost_in_words(home, tables)))
+            continue
+        if rule == OnLoss.ON_LOSS_EMPTY:
+            places = {id: places[id] for id in places if _may_take(task, tables.nodes.get(id))}
+        elif rule == OnLoss.ON_LOSS_UNSPECIFIED:
+            places = {id: places[id] for id in places if not _is_lost(name, tables.nodes.get(id), tables)}
+        if places:
+            binding = Binding(name, tuple(sorted(places)), tuple(sorted(places.values())))
+            found.append(_with_move(binding, _home_for(name, service, tables), tables))
+    return tuple(found)
+
+
+def _is_irreplaceable(home: VolumeHome, rule: "OnLoss.ValueType", tables: ReadTables) -> bool:
+    """Whether an empty directory may not take its place on its own node."""
+    return _is_insured(home, tables) or (_has_data(home) and rule in (OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_COPY))
+
+
+def _lost_in_words(home: VolumeHome, tables: ReadTables) -> str:
+    others = " or ".join(sorted(_hostnames(tables.nodes.by("volume", home.name)).values()))
+    if home.copies:
+        newer = f", but after a restore of the swarm the volume of {others} may be newer" if others else ""
+        return f"that node has lost it; `flota volume promote {home.name}` goes on from a copy{newer}"
+    if others:
+        return f"that node has lost it; on-loss=empty takes that of {others}, which may be older"
+    return (
+        "that node has lost it; mount its disk, restore a backup, "
+        f"or start empty with `flota volume create --node {home.hostname} {home.name}`"
+    )
+
+
+def _with_move(binding: Binding, home: VolumeHome | None, tables: ReadTables) -> Binding:
+    if home is None or not is_moving(home):
+        return binding
+    target = tables.nodes.get(home.move.target_id)
+    hostname = (target.description.hostname if target is not None else "") or home.move.target_id
+    return replace(binding, moves_to=hostname, held=home.move.phase == VolumeMove.PHASE_STOPPING)
+
+
+def _rule(name: str, mount: Mount, service: Service, writers: list[str], tables: ReadTables) -> "OnLoss.ValueType":
+    """A task that only follows other writers does as they do, unless its own mount says otherwise."""
+    cluster = next(iter(tables.clusters), None)
+    mounts = [mount]
+    if service.spec.annotations.name not in writers and not (mount.volume_on_loss or mount.volume_node_affinity):
+        for writer in filter(None, map(tables.services.by_name, writers)):
+            first = Task(service_id=writer.id, service_annotations=writer.spec.annotations, slot=1)
+            mounts += [one for one in written_alone(writer.spec) if expand(one.source, first, None) == name]
+    return on_loss(mounts[-1], cluster.spec if cluster is not None else None)
+
+
+def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
+    """The demand with the task's bindings, which take the place of `affinity=node` for their volumes."""
+    followed = {name for _, name, _, _ in _followed(task, tables)}
+    if not followed and not any(_external_bindings(task, tables)):
+        return demand
+    others = tuple(name for name in demand.volumes if name not in followed)
+    return replace(demand, homes=bindings(task, tables), volumes=others)
+
+
+def is_stored(tables: ReadTables) -> bool:
+    """Whether all managers know homes."""
+    return any(cluster.feature_level >= _SINCE_LEVEL for cluster in tables.clusters)
+
+
+def claim(tx: Transaction, task: Task, node: Node) -> bool:
+    """Make `node` the home of the task's volumes. False, and nothing is written, if the task may not go there."""
+    if any(node.id not in binding.node_ids or binding.held for binding in bindings(task, tx)):
+        return False
+    for service, name, _, writers in list(_followed(task, tx)) if is_stored(tx) else ():
+        home = _home_for(name, service, tx)
+        if service.spec.annotations.name in writers:
+            if home is not None and not _binds_elsewhere(home, service, node, tx):
+                write(tx, home, node, writers)
+            else:
+                settle(tx, name, service.spec.annotations.name, node, task.id)
+        elif home is None:
+            write(tx, _new_home(name, tx, task.id), node, writers)
+        else:
+            # Only a writer moves a home.
+            tx.require(home)
+    return True
+
+
+def existing_volumes(task: Task, node: Node, tables: ReadTables) -> list[str]:
+    """For Task.existing_volumes: a node may lose its disk between the assignment and the start."""
+    return [*_kept_from_global(task, tables)] + [
+        name
+        for service, name, mount, writers in _followed(task, tables)
+        if (home := _home_for(name, service, tables)) is not None
+        and (is_copied(mount) or _is_irreplaceable(home, _rule(name, mount, service, writers, tables), tables))
+        and (_reports(node, name) or (home.node_id == node.id and home.move.phase == VolumeMove.PHASE_ARRIVED))
+    ]
+
+
+def _binds_elsewhere(home: VolumeHome, service: Service, node: Node, tables: ReadTables) -> bool:
+    """Whether it is the home of other services, and this one has had its data on another node all along."""
+    if home.node_id == node.id or service.spec.annotations.name in home.writers:
+        return False
+    return last_run(home.name, service, tables) is not None
+
+
+def settle(tx: Transaction, name: str, writer: str, node: Node, salt: str) -> None:
+    """Record that the service `writer` has its data on `node`. Other writers keep the home that they have."""
+    own = own_home(name, writer, tx)
+    if own is not None and own.node_id == node.id:
+        return
+    there = next((home for home in tx.volume_homes.by("name", name) if home.node_id == node.id), None)
+    if own is not None:
+        others = [other for other in own.writers if other != writer and tx.services.by_name(other) is not None]
+        if others:
+            left = VolumeHome()
+            left.CopyFrom(own)
+            left.writers[:] = others
+            tx.update(left)
+        elif there is not None:
+            tx.remove(own)
+        else:
+            there = own
+    write(tx, there or _new_home(name, tx, salt), node, [writer])
+
+
+def _new_home(name: str, tables: ReadTables, salt: str) -> VolumeHome:
+    """The id of a name's first home depends on the name alone: of two transactions that create one, one fails."""
+    homes = tables.volume_homes.by("name", name)
+    id = hashlib.sha256(f"{name} {salt if homes else ''}".encode()).hexdigest()[:25]
+    return VolumeHome(id=id, name=name, epoch=max((home.epoch for home in homes), default=0))
+
+
+def first_home(name: str, node: Node, tables: ReadTables) -> VolumeHome:
+    """For a volume that no task has claimed; not stored yet."""
+    home = _new_home(name, tables, "")
+    home.node_id, home.hostname, home.epoch = node.id, node.description.hostname or node.id, home.epoch + 1
+    return home
+
+
+def write(tx: Transaction, home: VolumeHome, node: Node, writers: Iterable[str] = ()) -> None:
+    """Store `home` with this node and these further writers."""
+    changed = VolumeHome()
+    changed.CopyFrom(home)
+    changed.epoch += home.node_id != node.id
+    changed.node_id, changed.hostname = node.id, node.description.hostname or node.id
+    changed.writers.extend(writer for writer in writers if writer not in home.writers)
+    if tx.volume_homes.get(home.id) is None:
+        tx.create(changed)
+    elif changed != home:
+        tx.update(changed)
+    else:
+        tx.require(home)

@@ -1,0 +1,94 @@
+"""Grants leases to nodes while this manager leads, and ends the tasks whose leases have run out (rules.py)."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import structlog
+
+from flota.manager.clock import Clock
+from flota.manager.store import Store, StoreError, Transaction, WatchClosed
+from flota.manager.store.schema import ANY_LEASE
+from flota.manager.volumes.leases import rules
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import FlotaError, Unavailable
+from flota.specs.volumes.copies import lease_of
+from flota.v1.objects_pb2 import Task
+from flota.v1.volume_copies_pb2 import RenewLeasesRequest, RenewLeasesResponse
+from flota.v1.volume_copies_pb2_grpc import WriterLeasesServicer
+
+_log = structlog.get_logger("leases")
+# Seconds between looks at the leases.
+_LOOK = 0.5
+
+
+class WriterLeases(WriterLeasesServicer):
+    """A loop of the leader, and the service that nodes ask. `led_term` gives the term in which this manager leads."""
+
+    name = "leases"
+
+    def __init__(self, store: Store, clock: Clock, led_term: Callable[[], int | None]) -> None:
+        self._store = store
+        self._clock = clock
+        self._led_term = led_term
+        self._term: int | None = None
+        self._grants: rules.Grants | None = None
+        self._withdrawn: set[str] = set()
+
+    async def RenewLeases(self, request: RenewLeasesRequest, context: Any) -> RenewLeasesResponse:
+        """Raises Unavailable."""
+        return RenewLeasesResponse(task_ids=await self.renew(current_caller().node_id, request.task_ids))
+
+    async def renew(self, node_id: str, task_ids: Iterable[str]) -> list[str]:
+        """Those of the node's tasks that may run for another lease. Raises Unavailable, StoreError."""
+        asked = dict.fromkeys(task_ids)
+        # A quorum confirms that this manager still leads: no later leader has begun to count.
+        await self._store.catch_up()
+        for task in self._own(node_id, asked):
+            if not task.holds_lease and rules.is_free_for(task, self._store):
+                await self._store.update(partial(rules.acquire, task_id=task.id))
+        grants, now = self._current(), asyncio.get_running_loop().time()
+        return [task.id for task in self._own(node_id, asked) if grants.grant(task, self._store, now)]
+
+    def _own(self, node_id: str, task_ids: Iterable[str]) -> list[Task]:
+        return [task for task in map(self._store.tasks.get, task_ids) if task is not None and task.node_id == node_id]
+
+    def _current(self) -> rules.Grants:
+        """Raises Unavailable if another manager may have led since the loop began."""
+        if self._grants is None or self._term is None or self._term != self._led_term():
+            raise Unavailable("this manager grants no leases (yet): try again")
+        return self._grants
+
+    async def run(self) -> None:
+        """Runs until cancelled."""
+        try:
+            while True:
+                if self._grants is None or self._term != self._led_term():
+                    self._term, self._grants = self._led_term(), rules.Grants(self._withdrawn)
+                leased = self._store.tasks.by("lease", ANY_LEASE)
+                for task in self._grants.withdraw_expired(leased, self._store, asyncio.get_running_loop().time()):
+                    await self._end(task)
+                await asyncio.sleep(_LOOK)
+                await self._until_any()
+        finally:
+            self._grants = None
+
+    async def _until_any(self) -> None:
+        with suppress(WatchClosed), self._store.watch("task") as changes:
+            while not self._store.tasks.by("lease", ANY_LEASE):
+                await changes.next()
+
+    async def _end(self, task: Task) -> None:
+        why = f"stopped: its node did not renew its lease of {lease_of(task.spec.container.mounts):g} s"
+
+        def change(tx: Transaction) -> None:
+            self._current()
+            rules.end(tx, task.id, why, self._clock.now())
+
+        try:
+            await self._store.update(change)
+            _log.warning("a task's lease has run out", task=task.id, node=task.node_id)
+        except (FlotaError, StoreError) as error:
+            _log.info("cannot commit the end of a lease", task=task.id, reason=str(error))

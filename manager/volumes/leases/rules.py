@@ -1,0 +1,99 @@
+"""Leases of writers: which task may run, and when one has certainly stopped. Pure; times are monotonic seconds.
+
+Two nodes never run writers of one volume that have leases, even in a partition:
+
+* A node starts such a task only with a lease, and kills it `lease` seconds after it sent the last request that was
+  granted (worker/volumes/leases.py).
+* No task is granted a lease while a task on another node holds one for the same volume, or the volume's home is
+  another node. A task holds its lease until it has ended.
+* The leader marks a task as ended `lease` plus a margin after its last grant, and grants it nothing from the moment of
+  that decision. A new leader counts from its own start: an earlier one granted nothing after it.
+
+Clocks are never compared; they only have to run at about the same speed.
+"""
+
+from collections.abc import Iterable
+
+from flota.manager.clock import timestamp
+from flota.manager.store import ReadTables, Transaction
+from flota.manager.store.schema import leased_volumes
+from flota.specs.volumes.copies import lease_of, margin
+from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import is_terminal
+from flota.v1.types_pb2 import NodeState, TaskState
+
+
+def is_free_for(task: Task, tables: ReadTables) -> bool:
+    """Whether the task has leased volumes, and no other node has a claim to any of them."""
+    names = leased_volumes(task)
+    for name in names:
+        if any(other.holds_lease and other.node_id != task.node_id for other in tables.tasks.by("lease", name)):
+            return False
+        homes = tables.volume_homes.by("name", name)
+        if homes and all(home.node_id != task.node_id for home in homes):
+            return False
+    return bool(names)
+
+
+def acquire(tx: Transaction, task_id: str) -> None:
+    """Record that the task holds its lease, if it may."""
+    task = tx.tasks.get(task_id)
+    if task is None or task.holds_lease or task.desired_state > TaskState.TASK_STATE_COMPLETE:
+        return
+    if is_free_for(task, tx):
+        holder = Task()
+        holder.CopyFrom(task)
+        holder.holds_lease = True
+        tx.update(holder)
+
+
+def end(tx: Transaction, task_id: str, why: str, now: float) -> None:
+    """Mark a task as lost whose node cannot report its end. `now` is wall time."""
+    task = tx.tasks.get(task_id)
+    if task is None or is_terminal(task):
+        return
+    ended = Task()
+    ended.CopyFrom(task)
+    status = ended.status
+    status.state, status.message, status.error, status.lost = TaskState.TASK_STATE_FAILED, "failed", why, True
+    status.timestamp.CopyFrom(timestamp(now))
+    status.applied_at.CopyFrom(timestamp(now))
+    tx.update(ended)
+
+
+class Grants:
+    """What one leader knows of the leases."""
+
+    def __init__(self, withdrawn: set[str]) -> None:
+        """`withdrawn` outlives this object: the write that ends such a task may still be under way."""
+        self._withdrawn = withdrawn
+        self._granted_at: dict[str, float] = {}
+
+    def grant(self, task: Task, tables: ReadTables, now: float) -> bool:
+        """Whether the task may run for another lease. `tables` have all that was committed before its node asked."""
+        if not task.holds_lease or task.id in self._withdrawn or not is_free_for(task, tables):
+            return False
+        self._granted_at[task.id] = now
+        return True
+
+    def withdraw_expired(self, leased: Iterable[Task], tables: ReadTables, now: float) -> list[Task]:
+        """Those of all leased tasks that certainly do not run, and never will."""
+        tasks = {task.id: task for task in leased}
+        self._withdrawn &= tasks.keys()
+        self._granted_at = {id: self._granted_at.get(id, now) for id in tasks}
+        for task in tasks.values():
+            lease = lease_of(task.spec.container.mounts)
+            if not _is_timed(task, tables):
+                self._granted_at[task.id] = now
+            elif now >= self._granted_at[task.id] + lease + margin(lease):
+                self._withdrawn.add(task.id)
+        return [task for task in tasks.values() if task.id in self._withdrawn]
+
+
+def _is_timed(task: Task, tables: ReadTables) -> bool:
+    """One that has not asked yet may take its time while its node answers: it pulls its image, or waits its turn."""
+    if task.holds_lease:
+        return True
+    node = tables.nodes.get(task.node_id)
+    is_down = node is None or node.status.state == NodeState.NODE_STATE_DOWN
+    return is_down and task.status.state < TaskState.TASK_STATE_RUNNING

@@ -1,0 +1,159 @@
+"""Whether volumes have to move, and what comes next in a move: from the store and the time alone. Pure."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from flota.manager.availability import availability
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.restart import STOP_TIMEOUT
+from flota.manager.orchestrator.tasks import serves
+from flota.manager.store import ReadTables
+from flota.manager.volumes import homes
+from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
+from flota.manager.volumes.moves.targets import name_of, slot_name
+from flota.specs.constraints import node_fits
+from flota.specs.defaults import STOP_GRACE_SECONDS
+from flota.v1.objects_pb2 import VolumeHome, VolumeMove
+from flota.v1.types_pb2 import NodeAvailability, NodeState
+from flota.v1.volume_moves import is_unfinished
+
+# Seconds for the tasks to start at the new home; the move is over then in any case.
+START_LIMIT = 60.0
+# Seconds before managers try again: doubled after each failure.
+_FIRST_RETRY, _LONGEST_RETRY = 2.0, 60.0
+# Moves that managers begin from one node at a time.
+AT_ONCE = 2
+
+
+class Action(Enum):
+    """What the runner of a move does next."""
+
+    # Make passes while the tasks run; STOP when the target has caught up.
+    COPY = auto()
+    STOP = auto()
+    WAIT = auto()
+    # Nothing has the volumes: the last pass, and the change of home.
+    HAND_OVER = auto()
+    FINISH = auto()
+    FAIL = auto()
+    # It has ended, or another move has taken its place.
+    NOTHING = auto()
+
+
+@dataclass(frozen=True)
+class Step:
+    """`why` is for people. `until`: when to decide again even if nothing changes (wall seconds)."""
+
+    action: Action
+    why: str = ""
+    until: float | None = None
+
+
+def homes_in(move: VolumeMove, tables: ReadTables) -> list[VolumeHome]:
+    """The stored homes that still have this move."""
+    found = (tables.volume_homes.get(id) for id in sorted(move.epochs))
+    return [home for home in found if home is not None and home.move.id == move.id]
+
+
+def decide(move: VolumeMove, tables: ReadTables, now: float, caught_up: bool) -> Step:
+    """The next step. `caught_up`: further passes would not shorten the last one."""
+    stored = homes_in(move, tables)
+    if not stored or not is_unfinished(move := stored[0].move):
+        return Step(Action.NOTHING)
+    group = group_of(stored[0], tables)
+    if move.phase == VolumeMove.PHASE_ARRIVED:
+        return _after_arrival(move, group, tables, now)
+    if why := _failure(move, stored, group, tables):
+        return Step(Action.FAIL, why)
+    if move.phase == VolumeMove.PHASE_COPYING:
+        why = _not_now(group)
+        return Step(Action.STOP) if caught_up and not why else Step(Action.COPY, why)
+    if any(map(is_wanted, group.placed)):
+        # It got its node in the moment in which the others were stopped.
+        return Step(Action.STOP)
+    if not group.placed:
+        return Step(Action.HAND_OVER)
+    grace = max(task.spec.container.stop_grace_period.seconds or STOP_GRACE_SECONDS for task in group.placed)
+    until, name = seconds(move.since) + grace + STOP_TIMEOUT, slot_name(group.placed[0])
+    return Step(Action.WAIT, f"{name} to stop", until) if now < until else Step(Action.FAIL, f"{name} did not stop")
+
+
+def _failure(move: VolumeMove, stored: list[VolumeHome], group: Group, tables: ReadTables) -> str:
+    at_source = {home.id: home.epoch for home in stored if home.node_id == move.source_id}
+    if at_source != dict(move.epochs):
+        return "a volume has got another home meanwhile"
+    if more := sorted(home.name for home in group.homes if home.id not in move.epochs):
+        return f"its tasks now need volume {more[0]} too"
+    for node_id in (move.source_id, move.target_id):
+        node, name = tables.nodes.get(node_id), name_of(node_id, tables)
+        if node is None:
+            return f"node {name} was removed"
+        if node.status.state == NodeState.NODE_STATE_DOWN:
+            return f"{name} is down"
+        if node.description.shutting_down:
+            return f"{name} is shutting down"
+        if node_id == move.target_id and availability(node) != NodeAvailability.NODE_AVAILABILITY_ACTIVE:
+            return f"{name} takes no tasks any longer"
+    if move.phase == VolumeMove.PHASE_COPYING and move.cause and cause_of(group, tables) is None:
+        return f"the volume may stay on {name_of(move.source_id, tables)}"
+    return ""
+
+
+def _not_now(group: Group) -> str:
+    """What a stop would disturb."""
+    slots: set[tuple[str, int]] = set()
+    for task in filter(is_wanted, group.placed):
+        if task.HasField("job_iteration"):
+            return f"job {task.service_annotations.name} to end"
+        if (task.service_id, task.slot) in slots:
+            return f"the update of {slot_name(task)}"
+        slots.add((task.service_id, task.slot))
+    return ""
+
+
+def _after_arrival(move: VolumeMove, group: Group, tables: ReadTables, now: float) -> Step:
+    node = tables.nodes.get(move.target_id)
+    if node is None or group.node_id != node.id:
+        return Step(Action.FINISH, "its new home was lost")
+    missing = set(group.names).difference(volume.name for volume in node.description.volumes)
+    late = [task for task in group.future if task.id and not serves(task) and move.HasField("stopped_at")]
+    until = seconds(move.since) + START_LIMIT
+    if now < until and (late or missing):
+        return Step(Action.WAIT, f"{slot_name(late[0])} to start" if late else "the report of its new home", until)
+    if not late:
+        return Step(Action.FINISH)
+    status = late[0].status
+    return Step(Action.FINISH, f"{slot_name(late[0])} does not run yet: {status.error or status.message}")
+
+
+def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | None":
+    """Why managers move the group by themselves; None if they do not. A cache, which starts empty, is no reason."""
+    node = tables.nodes.get(group.node_id)
+    if node is None or node.description.shutting_down or node.status.state == NodeState.NODE_STATE_DOWN:
+        return None
+    bound = [(task, home) for task in group.future for home in homes.binding_homes(task, tables)]
+    if node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN:
+        return VolumeMove.CAUSE_DRAIN if bound else None
+    writers = (task for task, home in bound if task.id and task.service_annotations.name in home.writers)
+    is_excluded = any(task.evicted or not node_fits(task.spec.placement.constraints, node) for task in writers)
+    return VolumeMove.CAUSE_CONSTRAINTS if is_excluded else None
+
+
+def retry_at(group: Group) -> float:
+    """From when on managers may begin to move the group (wall seconds)."""
+    failed = [home.move for home in group.homes if home.move.phase == VolumeMove.PHASE_FAILED]
+    waits = (min(_FIRST_RETRY * 2 ** min(max(one.failures - 1, 0), 16), _LONGEST_RETRY) for one in failed)
+    return max((seconds(one.since) + wait for one, wait in zip(failed, waits, strict=True)), default=0.0)
+
+
+def has_turn(group: Group, tables: ReadTables) -> bool:
+    """Whether managers may begin now: few moves leave a node at once, and a service moves one slot at a time."""
+    node, running = tables.nodes.get(group.node_id), tables.volume_homes.by("moving", True)
+    if node is None or node.status.state != NodeState.NODE_STATE_READY:
+        return False
+    if {home.id for home in running}.intersection(home.id for home in group.homes):
+        return False
+    if len({home.move.id for home in running if home.node_id == node.id}) >= AT_ONCE:
+        return False
+    writers = {writer for home in group.homes for writer in home.writers}
+    return not any(writers.intersection(home.writers) for home in running)

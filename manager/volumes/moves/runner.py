@@ -1,0 +1,277 @@
+"""Carries out one move: does what decide.py says, through the nodes and the transactions of writes.py.
+
+Nothing here has to survive: a new leader begins the passes again, and they carry only what the target lacks.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import AsyncExitStack, suppress
+from random import Random
+from typing import Any
+
+import structlog
+
+from flota.base.background import cancel
+from flota.manager.clock import Clock
+from flota.manager.scheduler.node_snapshot import picture_of
+from flota.manager.store import Store, StoreError, Transaction
+from flota.manager.volumes.moves import targets, writes
+from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in
+from flota.manager.volumes.moves.groups import Group, group_of
+from flota.manager.volumes.moves.nodes import Pass, TransferNodes
+from flota.manager.watch_loop import RETRY_DELAY
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
+from flota.v1.objects_pb2 import VolumeHome, VolumeMove
+from flota.v1.volume_moves import MOVE_SERIALS, recorded_serial
+from flota.v1.volume_transfers_pb2 import (
+    AdoptCopyRequest,
+    PassProgress,
+    ReceiveVolumeRequest,
+    RetireVolumeRequest,
+    VolumeMoveStatus,
+)
+
+_log = structlog.get_logger("moves")
+# The target has caught up after a pass of so few seconds, one that is hardly shorter than the one before, or so many.
+_SHORT_PASS, _SHRINKING, _MOST_PASSES = 0.3, 0.7, 8
+# Seconds between passes while the tasks may not be stopped.
+_IDLE_GAP = 5.0
+# Seconds without progress after which stopped tasks wait no longer.
+_STALL_LIMIT = 60.0
+# Seconds for a node to rename a volume, and tries at the former home.
+_RENAME_LIMIT, _RETIRE_TRIES = 20.0, 3
+# Seconds between two decisions at least: a busy service causes many events.
+_CALM = 0.01
+
+
+class Runner:
+    """`run` it once; call `changed` when the store has changed."""
+
+    def __init__(self, move: VolumeMove, store: Store, clock: Clock, nodes: TransferNodes, rng: Random) -> None:
+        self.status = VolumeMoveStatus()
+        self._move = move
+        self._store, self._clock, self._nodes, self._rng = store, clock, nodes, rng
+        self._waiters: set[asyncio.Event] = set()
+        self._adopted: list[VolumeHome] = []
+        # Of the last pass. Only that very pass may be adopted, and only that adoption undone.
+        self._serial = 0
+        # Who had the volumes after the last pass, and one of them for which the tasks would stop in vain.
+        self._users: list[str] = []
+        self._stranger = ""
+
+    def changed(self) -> None:
+        """Decide again."""
+        for waiter in self._waiters:
+            waiter.set()
+
+    async def run(self) -> None:
+        """Until the move has ended."""
+        move = self._move
+        await self._write(lambda tx: writes.start_again(tx, move, self._clock.now()))
+        if self._phase() == VolumeMove.PHASE_COPYING:
+            try:
+                await _first_of(self._transfer(), self._guard())
+            except (FlotaError, StoreError) as error:
+                why = str(error)
+                _log.warning("a volume was not moved", move=move.id, reason=why)
+                await self._write(lambda tx: writes.fail(tx, move, why, self._clock.now()))
+        if self._phase() == VolumeMove.PHASE_ARRIVED:
+            if not (left := await self._retire_source()):
+                await self._write(lambda tx: writes.record_source(tx, move))
+            step = await self._until(Action.FINISH, Action.NOTHING)
+            await self._write(lambda tx: writes.finish(tx, move, step.why or left, not left, self._clock.now()))
+        elif self._phase() == VolumeMove.PHASE_FAILED:
+            for home in self._adopted:
+                # If the target cannot be reached, the next transfer to it does this.
+                await self._retire(move.target_id, home, undo=True)
+
+    # Until the home changes.
+
+    async def _guard(self) -> None:
+        step = await self._until(Action.FAIL, Action.NOTHING)
+        raise FailedPrecondition(step.why or "the move was cancelled")
+
+    async def _transfer(self) -> None:
+        move, group = self._move, self._group()
+        async with AsyncExitStack() as stack:
+            passes: list[Pass] = []
+            await _all_of(self._fetch_images(group), self._catch_up(group, passes, stack))
+            while (step := self._step()).action is not Action.HAND_OVER:
+                is_copying = self._phase() == VolumeMove.PHASE_COPYING
+                self._stranger = targets.stranger(self._group(), self._users, self._store) if is_copying else ""
+                if step.action is Action.STOP and not self._stranger:
+                    await self._stop_tasks()
+                elif is_copying:
+                    self._step()
+                    await asyncio.sleep(_IDLE_GAP)
+                    await self._round(passes, 0)
+                else:
+                    await self._until(Action.STOP, Action.HAND_OVER)
+            self._serial = serial = MOVE_SERIALS + self._rng.randrange(1, MOVE_SERIALS)
+            await self._round(passes, serial)
+            for home in group.homes:
+                await self._adopt(home, serial)
+            await self._store.update(lambda tx: writes.change_home(tx, move, self._clock.now()))
+        _log.info("moved volumes", volumes=group.names, target=move.target_id, sent_bytes=self.status.sent_bytes)
+
+    async def _fetch_images(self, group: Group) -> None:
+        for image, task in {task.spec.container.image: task for task in group.future if task.id}.items():
+            try:
+                await self._nodes.fetch_image(self._move.target_id, task)
+            except FlotaError as error:
+                raise Unavailable(f"{self._target_name()} cannot get image {image}: {error}") from None
+
+    async def _catch_up(self, group: Group, passes: list[Pass], stack: AsyncExitStack) -> None:
+        move, loop = self._move, asyncio.get_running_loop()
+        measured = await self._nodes.measure(move.source_id, group.names)
+        began, before = loop.time(), float("inf")
+        self._begin_pass()
+        for home in group.homes:
+            use = measured.volumes[home.name]
+            request = ReceiveVolumeRequest(
+                name=home.name, home_id=home.id, epoch=home.epoch, sender_node_id=move.source_id,
+                labels=use.labels, created=use.created, recorded_serial=recorded_serial(home, move.target_id),
+                promoted_epoch=home.promoted.epoch, promoted_serial=home.promoted.serial,
+            )  # fmt: skip
+            transfer = self._nodes.transfer(move.target_id, request, move.bytes_per_second)
+            passes.append(await stack.enter_async_context(transfer))
+            await self._pass(passes[-1], 0)
+        while _SHORT_PASS < (took := loop.time() - began) < before * _SHRINKING:
+            if self.status.pass_number >= _MOST_PASSES or not self._group().placed:
+                return
+            began, before = loop.time(), took
+            await self._round(passes, 0)
+
+    async def _stop_tasks(self) -> None:
+        if self._phase() == VolumeMove.PHASE_COPYING:
+            picture, target = await picture_of(self._store), self._store.nodes.get(self._move.target_id)
+            if target is not None and (why := targets.misfit(self._group(), target, picture, self._store)):
+                raise FailedPrecondition(f"{self._target_name()} cannot take it any longer: {why}")
+        await self._store.update(lambda tx: writes.stop_tasks(tx, self._move, self._clock.now(), self._rng))
+
+    def _begin_pass(self) -> None:
+        self.status.pass_number += 1
+        self.status.ClearField("progress")
+        self._users.clear()
+
+    async def _round(self, passes: list[Pass], serial: int) -> None:
+        self._begin_pass()
+        for one in passes:
+            await self._pass(one, serial)
+
+    async def _pass(self, one: Pass, serial: int) -> None:
+        total, last, loop = self.status.progress, PassProgress(), asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(_STALL_LIMIT if serial else None) as limit:
+                async for progress in one(serial):
+                    limit.reschedule(loop.time() + _STALL_LIMIT if serial else None)
+                    total.seen_bytes += progress.seen_bytes - last.seen_bytes
+                    total.seen_files += progress.seen_files - last.seen_files
+                    total.sent_bytes += progress.sent_bytes - last.sent_bytes
+                    self.status.sent_bytes += progress.sent_bytes - last.sent_bytes
+                    last = progress
+                self._users += last.users
+        except TimeoutError:
+            raise Unavailable(f"the last pass made no progress for {_STALL_LIMIT:g} s") from None
+
+    async def _adopt(self, home: VolumeHome, serial: int) -> None:
+        self._adopted.append(home)
+        request = AdoptCopyRequest(name=home.name, home_id=home.id, epoch=home.epoch, serial=serial)
+        try:
+            async with asyncio.timeout(_RENAME_LIMIT):
+                aside = await self._nodes.adopt(self._move.target_id, request)
+        except TimeoutError:
+            raise Unavailable(f"{self._target_name()} did not answer within {_RENAME_LIMIT:g} s") from None
+        if aside:
+            self.status.set_aside.append(aside)
+
+    # Afterwards.
+
+    async def _retire_source(self) -> str:
+        """Returns what could not be done."""
+        remark = ""
+        for home in homes_in(self._move, self._store):
+            for tries in range(_RETIRE_TRIES):
+                await asyncio.sleep(tries * 2)
+                if not (why := await self._retire(self._move.source_id, home, undo=False)):
+                    break
+            else:
+                remark = f"{targets.name_of(self._move.source_id, self._store)} keeps an outdated {home.name}: {why}"
+        return remark
+
+    async def _retire(self, node_id: str, home: VolumeHome, undo: bool) -> str:
+        epoch, serial = self._move.epochs[home.id], self._serial if undo else MOVE_SERIALS
+        request = RetireVolumeRequest(name=home.name, home_id=home.id, epoch=epoch, serial=serial, undo=undo)
+        try:
+            async with asyncio.timeout(_RENAME_LIMIT):
+                await self._nodes.retire(node_id, request)
+        except (FlotaError, TimeoutError) as error:
+            return str(error) or "it does not answer"
+        return ""
+
+    # The store.
+
+    def _phase(self) -> "VolumeMove.Phase.ValueType":
+        return next((home.move.phase for home in homes_in(self._move, self._store)), VolumeMove.PHASE_UNSPECIFIED)
+
+    def _group(self) -> Group:
+        if not (stored := homes_in(self._move, self._store)):
+            raise FailedPrecondition("the move was cancelled")
+        group = group_of(stored[0], self._store)
+        # A volume that its tasks no longer need moves all the same.
+        group.homes = stored
+        return group
+
+    def _target_name(self) -> str:
+        return targets.name_of(self._move.target_id, self._store)
+
+    def _step(self) -> Step:
+        step = decide(self._move, self._store, self._clock.now(), caught_up=True)
+        self.status.waits_for = step.why if step.action in (Action.COPY, Action.WAIT) else ""
+        if self._stranger:
+            self.status.waits_for = f"{self._stranger} to let go of the volume"
+        return step
+
+    async def _until(self, *actions: Action) -> Step:
+        waiter = asyncio.Event()
+        self._waiters.add(waiter)
+        try:
+            while (step := self._step()).action not in actions:
+                waiter.clear()
+                await asyncio.sleep(_CALM)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if step.until is None else step.until - self._clock.now()):
+                        await waiter.wait()
+            return step
+        finally:
+            self._waiters.discard(waiter)
+
+    async def _write(self, change: Callable[[Transaction], object]) -> None:
+        """Tries for as long as this manager leads."""
+        while True:
+            try:
+                await self._store.update(change)
+                return
+            except (StoreError, FlotaError) as error:
+                _log.warning("cannot commit", reason=str(error))
+                await asyncio.sleep(RETRY_DELAY)
+
+
+async def _first_of(*works: Coroutine[Any, Any, None]) -> None:
+    await _run(works, asyncio.FIRST_COMPLETED)
+
+
+async def _all_of(*works: Coroutine[Any, Any, None]) -> None:
+    await _run(works, asyncio.FIRST_EXCEPTION)
+
+
+async def _run(works: tuple[Coroutine[Any, Any, None], ...], until: str) -> None:
+    """Raises the error of the first one that has failed; the others have ended by then."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=until)
+    finally:
+        await cancel(*tasks)
+    for task in tasks:
+        if task in done:
+            task.result()

@@ -1,0 +1,136 @@
+"""Which nodes can take a group of volumes with their tasks, and why others cannot. Pure."""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from flota.manager.scheduler.demand import Demand
+from flota.manager.scheduler.filters import first_refusal
+from flota.manager.scheduler.node_snapshot import Picture
+from flota.manager.store import ReadTables
+from flota.manager.volumes.moves.groups import Group, group_of
+from flota.manager.volumes.moves.readers import is_global_reader
+from flota.specs.syntax.units import format_size
+from flota.v1.objects_pb2 import Node, Task
+from flota.v1.volume_moves import is_moving, newest_state, recorded_serial
+from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
+
+
+def name_of(node_id: str, tables: ReadTables) -> str:
+    """For people."""
+    node = tables.nodes.get(node_id)
+    return (node.description.hostname if node is not None else "") or node_id
+
+
+def slot_name(task: Task) -> str:
+    """For people: db.1."""
+    return f"{task.service_annotations.name}.{task.slot}"
+
+
+def misfit(group: Group, node: Node, picture: Picture, tables: ReadTables) -> str:
+    """Why the node cannot take the group's tasks, beside those that other moves bring; empty if it can."""
+    for home in group.homes:
+        if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
+            return f"it is the home of another volume {home.name}"
+    info = picture.nodes.nodes.get(node.id)
+    if info is None:
+        return "it was removed"
+    if (refusal := first_refusal(Demand(), info, picture.nodes)) is not None:
+        return refusal.reason(Demand(), info, picture.nodes)
+    own = {home.id for home in group.homes}
+    others = {home.move.id: home for home in tables.volume_homes.by("target", node.id) if home.id not in own}
+    coming = [task for home in others.values() if is_moving(home) for task in group_of(home, tables).future]
+    # A task that wants to be beside another one comes after it.
+    tasks = sorted(group.future, key=lambda task: bool(picture.demand_of(task).near))
+    assumed: list[str] = []
+    try:
+        for task in (*coming, *tasks):
+            demand = replace(picture.demand_of(task), homes=(), volumes=())
+            if not task.id and len(assumed) >= len(coming):
+                # It may never run, and then reserves nothing.
+                demand = Demand(constraints=demand.constraints, platforms=demand.platforms)
+            refusal = first_refusal(demand, info, picture.nodes)
+            if refusal is not None and len(assumed) >= len(coming):
+                reason = refusal.reason(demand, info, picture.nodes)
+                return f"{slot_name(task)}: {'it does not fulfil ' if refusal.name == 'constraints' else ''}{reason}"
+            assumed.append(f"moved {len(assumed)}")
+            picture.nodes.assume(assumed[-1], info, demand)
+        return ""
+    finally:
+        for id in assumed:
+            picture.nodes.release(id)
+
+
+def in_order(group: Group, picture: Picture, tables: ReadTables) -> list[Node]:
+    """All other nodes, the best first: one with a copy, with few tasks.
+
+    Last come the target of two failures, and the node with the only whole copy: the source is about to leave.
+    """
+    last = group.homes[0].move
+    avoided = {home.copies[0].node_id for home in group.homes if len(home.copies) == 1}
+    avoided.update([last.target_id] if last.failures >= 2 else [])
+    copies = {f"{name}.copy" for name in group.names}
+    services = {task.service_id for task in group.future}
+
+    def rank(node: Node) -> tuple[bool, int, int, int, str]:
+        siblings = sum(picture.nodes.by_service.get(id, {}).get(node.id, 0) for id in services)
+        load = picture.nodes.nodes[node.id].active + len(tables.volume_homes.by("target", node.id))
+        has = len(copies.intersection(volume.name for volume in node.description.volumes))
+        return node.id in avoided, siblings, -has, load, node.id
+
+    return sorted((info.node for info in picture.nodes.nodes.values() if info.id != group.node_id), key=rank)
+
+
+def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> str:
+    """Why the volumes cannot leave their node; empty if they can."""
+    for name in group.names:
+        if name not in source.volumes:
+            return f"it has no volume {name}"
+        if obstacle := source.volumes[name].obstacle:
+            return obstacle
+        if user := stranger(group, source.volumes[name].users, tables):
+            return f"volume {name} is used by {user}, which cannot move with it"
+    for home in group.homes:
+        if (source.volumes[home.name].epoch, source.volumes[home.name].serial) < newest_state(home):
+            return f"volume {home.name} is older there than its copy, which it would replace"
+    return ""
+
+
+def stranger(group: Group, users: Iterable[str], tables: ReadTables) -> str:
+    """For people: one of a volume's users that the move would not stop; empty if there is none."""
+    followers = {task.service_id for task in group.future}
+    for user in users:
+        if (task := tables.tasks.get(user)) is None:
+            return f"container or backup {user[:16]}"
+        if task.service_id not in followers and not is_global_reader(task, group.names, tables):
+            return f"service {task.service_annotations.name}"
+    return ""
+
+
+def lack(source: MeasureVolumesResponse, target: MeasureVolumesResponse, promised: int, tables: ReadTables) -> str:
+    """Why the target's disk cannot take the volumes, when other moves will use `promised` bytes; empty if it can."""
+    for name, use in (*target.volumes.items(), *target.copies.items()):
+        if use.obstacle:
+            return use.obstacle
+        for user in use.users:
+            if not is_global_reader(tables.tasks.get(user), [name], tables):
+                return f"it has another volume {name}, which container {user[:12]} uses"
+    size = sum(use.bytes for use in source.volumes.values()) - sum(use.bytes for use in target.copies.values())
+    files = sum(use.files for use in source.volumes.values()) - sum(use.files for use in target.copies.values())
+    if size > (free := max(0, target.free_bytes - promised)):
+        return f"too little room: {format_size(size)} are needed, {format_size(free)} can be used"
+    if files > target.free_files:
+        return f"too little room: {files} inodes are needed, {target.free_files} are free"
+    return ""
+
+
+def kept_for_promotion(group: Group, node_id: str, target: MeasureVolumesResponse) -> int:
+    """The room that the node needs to keep its copies whole beside the move's passes."""
+    kept = (home.name for home in group.homes if recorded_serial(home, node_id) and home.name in target.copies)
+    return 0 if target.has_reflinks else sum(target.copies[name].bytes for name in kept)
+
+
+def promised_to(node_id: str, group: Group, tables: ReadTables) -> int:
+    """The size of other volumes that are on their way to the node."""
+    own = {home.id for home in group.homes}
+    coming = (home for home in tables.volume_homes.by("target", node_id) if is_moving(home) and home.id not in own)
+    return sum({home.move.id: home.move.size_bytes for home in coming}.values())

@@ -1,0 +1,180 @@
+"""The transactions of a move. Each decides again on what it reads, so a late or repeated one changes nothing. Pure."""
+
+from collections.abc import Iterable
+from random import Random
+
+from flota.manager.clock import timestamp
+from flota.manager.orchestrator.decision_log import MOVE, note, short
+from flota.manager.orchestrator.own_spec import awaits_gate
+from flota.manager.orchestrator.restart import schedule
+from flota.manager.orchestrator.slots import World, successor_of
+from flota.manager.orchestrator.tasks import serves, wanted
+from flota.manager.store import Transaction
+from flota.manager.volumes.copies.plan import is_wanted_copied
+from flota.manager.volumes.moves.decide import Action, decide, homes_in
+from flota.manager.volumes.moves.groups import Group, group_of, is_wanted
+from flota.manager.volumes.moves.readers import replace_readers
+from flota.manager.volumes.moves.targets import name_of
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
+from flota.v1.types_pb2 import TaskState
+from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
+
+_LONGEST_ERROR = 500
+
+
+def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> VolumeMove:
+    """Store a move with its id, cause, target, size and limit; or one that has failed before it began.
+
+    A user's move takes the place of one of the managers that has stopped no task. Raises FailedPrecondition.
+    """
+    stored = [tx.volume_homes.get(home.id) or home for home in group.homes]
+    for seen, home in zip(group.homes, stored, strict=True):
+        gives_way = not move.cause and home.move.cause and home.move.phase == VolumeMove.PHASE_COPYING
+        if is_unfinished(home.move) and not gives_way:
+            raise FailedPrecondition(f"volume {home.name} is being moved to {name_of(home.move.target_id, tx)}")
+        if home.epoch != seen.epoch or (tx.volume_homes.get(home.id) is None and home.HasField("meta")):
+            raise FailedPrecondition(f"volume {home.name} has got another home meanwhile")
+    begun = _in_phase(move, VolumeMove.PHASE_FAILED if move.error else VolumeMove.PHASE_COPYING, now)
+    begun.source_id, begun.error = group.node_id, move.error[:_LONGEST_ERROR]
+    begun.began_at.CopyFrom(timestamp(now))
+    begun.epochs.update({home.id: home.epoch for home in stored})
+    if move.cause and stored[0].move.phase == VolumeMove.PHASE_FAILED:
+        begun.failures = stored[0].move.failures
+    begun.failures += bool(move.error)
+    _write(tx, stored, begun)
+    if move.error:
+        _tell_tasks(tx, group, f"its volume cannot move: {begun.error}", now)
+    return begun
+
+
+def stop_tasks(tx: Transaction, move: VolumeMove, now: float, rng: Random) -> None:
+    """Tell the tasks to stop. Their successors get no node until the move has ended, in one way or the other."""
+    if decide(move, tx, now, caught_up=True).action is not Action.STOP:
+        return
+    stored = homes_in(move, tx)
+    group, world = group_of(stored[0], tx), World(tx, now, rng)
+    stopping = _in_phase(stored[0].move, VolumeMove.PHASE_STOPPING, now)
+    if any(map(serves, group.placed)):
+        stopping.stopped_at.CopyFrom(timestamp(now))
+    _write(tx, stored, stopping)
+    why = f"volume {', '.join(group.names)} moves to {name_of(move.target_id, tx)}"
+    has_successor = {(task.service_id, task.slot) for task in group.tasks if is_wanted(task) and not task.node_id}
+    for task in filter(is_wanted, group.placed):
+        tx.update(wanted(task, TaskState.TASK_STATE_SHUTDOWN, now, why, MOVE))
+        service = tx.services.get(task.service_id)
+        # A job's orchestrator makes its own tasks.
+        if service is None or task.HasField("job_iteration") or (task.service_id, task.slot) in has_successor:
+            continue
+        if awaits_gate(service, task, tx):
+            continue
+        has_successor.add((task.service_id, task.slot))
+        ready, told = TaskState.TASK_STATE_READY, f"replaces {short(task.id)}: {why}"
+        successor = successor_of(service, task.slot, task, world, ready, "", told, MOVE)
+        schedule(successor, task, None, now)
+        tx.create(successor)
+
+
+def start_again(tx: Transaction, move: VolumeMove, now: float) -> None:
+    """For a new leader, which has no transfer yet: the tasks run at the source until the target has caught up again."""
+    stored = homes_in(move, tx)
+    if stored and stored[0].move.phase == VolumeMove.PHASE_STOPPING:
+        copying = _in_phase(stored[0].move, VolumeMove.PHASE_COPYING, now)
+        copying.ClearField("stopped_at")
+        _write(tx, stored, copying)
+
+
+def change_home(tx: Transaction, move: VolumeMove, now: float) -> None:
+    """The one write that makes the target the home of all the volumes. Raises FailedPrecondition."""
+    step, target = decide(move, tx, now, caught_up=True), tx.nodes.get(move.target_id)
+    if step.action is not Action.HAND_OVER or target is None:
+        raise FailedPrecondition(step.why or "a task came between the last pass and the change of home")
+    tx.require(target)
+    for home in homes_in(move, tx):
+        changed = _with(home, _in_phase(home.move, VolumeMove.PHASE_ARRIVED, now))
+        changed.node_id, changed.hostname, changed.epoch = target.id, name_of(target.id, tx), home.epoch + 1
+        del changed.copies[:]
+        changed.copies.extend(copy for copy in home.copies if copy.node_id != target.id)
+        tx.update(changed)
+        replace_readers(tx, target.id, [home.name], f"volume {home.name} has moved here", now)
+
+
+def record_source(tx: Transaction, move: VolumeMove) -> None:
+    """The source's directories are copies now. Until the first round they may be the only ones."""
+    for home in homes_in(move, tx):
+        epoch = move.epochs[home.id]
+        if home.epoch != epoch + 1 or not is_wanted_copied(home, tx) or recorded_serial(home, move.source_id):
+            continue
+        changed, hostname = _with(home, home.move), name_of(move.source_id, tx)
+        changed.copies.add(
+            node_id=move.source_id, hostname=hostname, epoch=epoch, serial=MOVE_SERIALS, taken_at=home.move.since
+        )
+        changed.copies.sort(key=lambda copy: (-copy.epoch, -copy.serial))
+        tx.update(changed)
+
+
+def finish(tx: Transaction, move: VolumeMove, remark: str, is_retired: bool, now: float) -> None:
+    """`remark` says what is left undone. A source that is not retired is set aside when it answers again."""
+    stored = homes_in(move, tx)
+    if stored and stored[0].move.phase == VolumeMove.PHASE_ARRIVED:
+        done = _in_phase(stored[0].move, VolumeMove.PHASE_DONE, now)
+        done.error, done.failures = remark[:_LONGEST_ERROR], 0
+        for home in stored:
+            changed = _with(home, done)
+            if not is_retired:
+                source = name_of(move.source_id, tx)
+                changed.former_homes.add(node_id=move.source_id, hostname=source, epoch=move.epochs[home.id])
+            tx.update(changed)
+            replace_readers(tx, move.source_id, [home.name], f"volume {home.name} has moved away", now)
+
+
+def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:
+    """End a move that has not changed the home; False if it has, or has ended already."""
+    stored = homes_in(move, tx)
+    if not stored or not is_moving(stored[0]):
+        return False
+    failed = _in_phase(stored[0].move, VolumeMove.PHASE_FAILED, now)
+    failed.error = why[:_LONGEST_ERROR]
+    failed.failures += 1
+    _write(tx, stored, failed)
+    _tell_tasks(tx, group_of(stored[0], tx), f"the move of its volume failed: {failed.error}", now)
+    return True
+
+
+def forget(tx: Transaction, group: Group) -> None:
+    """Drop the failure of a move that managers no longer want."""
+    for home in filter(None, (tx.volume_homes.get(one.id) for one in group.homes)):
+        if home.move.phase == VolumeMove.PHASE_FAILED and home.move.cause:
+            changed = _with(home, home.move)
+            changed.ClearField("move")
+            tx.update(changed)
+
+
+def _in_phase(move: VolumeMove, phase: "VolumeMove.Phase.ValueType", now: float) -> VolumeMove:
+    changed = VolumeMove()
+    changed.CopyFrom(move)
+    changed.phase = phase
+    changed.since.CopyFrom(timestamp(now))
+    return changed
+
+
+def _with(home: VolumeHome, move: VolumeMove) -> VolumeHome:
+    changed = VolumeHome()
+    changed.CopyFrom(home)
+    changed.move.CopyFrom(move)
+    return changed
+
+
+def _write(tx: Transaction, stored: Iterable[VolumeHome], move: VolumeMove) -> None:
+    for home in stored:
+        (tx.update if tx.volume_homes.get(home.id) is not None else tx.create)(_with(home, move))
+
+
+def _tell_tasks(tx: Transaction, group: Group, text: str, now: float) -> None:
+    """For `service explain`."""
+    for task in filter(None, (tx.tasks.get(one.id) for one in group.tasks if is_wanted(one))):
+        if not any(one.text == text[: len(one.text)] for one in task.decisions[-1:]):
+            told = Task()
+            told.CopyFrom(task)
+            note(told, MOVE, text, now)
+            tx.update(told)

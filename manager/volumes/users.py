@@ -1,0 +1,55 @@
+"""Which services name a node's volumes: those are in use, also while the service has no task. Pure."""
+
+import re
+from collections.abc import Collection, Iterable, Iterator
+
+from flota.manager.store import ReadTables
+from flota.specs.services.task_templates import expand
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.types_pb2 import Mount, UpdateStatus
+
+# Stands for any slot. No name of a volume contains it.
+_ANY_SLOT = "*"
+_MAY_ROLL_BACK = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED)
+
+
+def services_naming(names: Collection[str], services: Iterable[Service], node: Node | None) -> dict[str, list[str]]:
+    """Volume → names of the services that would mount it on `node`, in any slot. Unused volumes are left out."""
+    found: dict[str, list[str]] = {}
+    for service in services:
+        for name in set(_named_by(service, names, node)):
+            found.setdefault(name, []).append(service.spec.annotations.name)
+    return found
+
+
+def writers_of_copies(names: Iterable[str], node_id: str, tables: ReadTables) -> dict[str, list[str]]:
+    """Likewise for the node's copies that could be promoted: with the home lost, they are all that is left."""
+    found = {}
+    for name in (name for name in names if name.endswith(".copy")):
+        for home in tables.volume_homes.by("name", name.removesuffix(".copy")):
+            writers = [writer for writer in home.writers if tables.services.by_name(writer) is not None]
+            if writers and any(copy.node_id == node_id for copy in home.copies):
+                found[name] = writers
+    return found
+
+
+def _named_by(service: Service, names: Collection[str], node: Node | None) -> Iterator[str]:
+    specs = [service.spec, *([service.previous_spec] if service.update_status.state in _MAY_ROLL_BACK else [])]
+    for spec in specs:
+        for mount in spec.task.container.mounts:
+            if mount.type != Mount.TYPE_VOLUME:
+                continue
+            name = expand(
+                mount.source, Task(service_id=service.id, service_annotations=spec.annotations), node, _ANY_SLOT
+            )
+            if _ANY_SLOT in name:
+                yield from _in_any_slot(name, names, node)
+            elif name in names:
+                yield name
+
+
+def _in_any_slot(pattern: str, names: Iterable[str], node: Node | None) -> Iterator[str]:
+    # The slot of a global service's task is its node's id.
+    slot = rf"(?P<slot>\d+|{re.escape(node.id)})" if node is not None else r"(?P<slot>\d+)"
+    first, *rest = map(re.escape, pattern.split(_ANY_SLOT))
+    return filter(re.compile(first + slot + "(?P=slot)".join(rest)).fullmatch, names)

@@ -1,0 +1,109 @@
+"""The keeper of one container: kills it when its lease has run out, and thaws it when a freeze lasts too long.
+
+    python -I -S watchdog_program.py BUNDLE FREEZER_GROUP PIDFD
+
+It is a process of its own, outside the daemon's control groups, so that it also acts when the worker is stopped or
+dead. It reads two deadlines from files in the container's bundle, and ends with the container. Only the standard
+library may be imported here.
+"""
+
+import contextlib
+import math
+import os
+import select
+import signal
+import sys
+import time
+
+LEASE_FILE, THAW_FILE = "lease-until", "frozen-until"
+# Seconds between looks at the files.
+_LOOK = 0.1
+
+
+def now() -> float:
+    """Seconds of a clock that also counts while the machine is suspended."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
+
+
+def write_deadline(path: str, at: float) -> None:
+    """Raises OSError."""
+    with open(f"{path}.new", "w") as file:
+        file.write(repr(at))
+    os.replace(f"{path}.new", path)
+
+
+def read_deadline(path: str) -> float:
+    """Infinite if there is none."""
+    try:
+        with open(path) as file:
+            return float(file.read())
+    except FileNotFoundError:
+        return math.inf
+
+
+def set_frozen(group: str, frozen: bool) -> None:
+    """Ask the kernel to freeze or thaw a control group, of v2 or v1. Raises OSError."""
+    if os.path.exists(f"{group}/cgroup.freeze"):
+        name, text = "cgroup.freeze", "1" if frozen else "0"
+    else:
+        name, text = "freezer.state", "FROZEN" if frozen else "THAWED"
+    with open(f"{group}/{name}", "r+") as file:
+        file.write(text)
+
+
+def is_all_frozen(group: str) -> bool:
+    """Whether every process of the group stands still. Raises OSError."""
+    name = "cgroup.events" if os.path.exists(f"{group}/cgroup.freeze") else "freezer.state"
+    with open(f"{group}/{name}") as file:
+        return not {"frozen 1", "FROZEN"}.isdisjoint(file.read().splitlines())
+
+
+def _kill(group: str, pidfd: int) -> None:
+    with contextlib.suppress(OSError):
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+    # The others too: the container may share the node's process ids.
+    for directory, _, _ in os.walk(group):
+        with contextlib.suppress(OSError), open(f"{directory}/cgroup.procs") as file:
+            for pid in filter(None, map(int, file.read().split())):
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
+
+
+def keep(bundle: str, group: str, pidfd: int) -> None:
+    """Returns when the container's first process has ended."""
+    end = select.poll()
+    end.register(pidfd, select.POLLIN)
+    wait = 0.0
+    while not end.poll(wait * 1000):
+        # The time first: a deadline that is extended meanwhile is seen.
+        at = now()
+        lease, thaw = read_deadline(f"{bundle}/{LEASE_FILE}"), read_deadline(f"{bundle}/{THAW_FILE}")
+        if lease <= at:
+            _kill(group, pidfd)
+        # On cgroup v1 a frozen process dies only when it is thawed.
+        if min(lease, thaw) <= at:
+            with contextlib.suppress(OSError):
+                set_frozen(group, False)
+        wait = min([_LOOK, *(max(0.0, one - now()) for one in (lease, thaw) if one > at)])
+
+
+def main() -> None:
+    """Begins when its input is closed: it is in its control group then. The first process ends at once."""
+    bundle, group, pidfd = sys.argv[1:]
+    sys.stdin.read()
+    with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:
+        file.write("-1000")
+    with contextlib.suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, -10)
+    if os.fork() == 0:
+        try:
+            keep(bundle, group, int(pidfd))
+        except BaseException:
+            # Without its keeper a container must not outlive its lease.
+            if os.path.exists(f"{bundle}/{LEASE_FILE}"):
+                _kill(group, int(pidfd))
+            raise
+
+
+if __name__ == "__main__":
+    main()

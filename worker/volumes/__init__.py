@@ -1,0 +1,1 @@
+"""Volumes on this node: their directories, copies, transfers, writer leases and backups."""

@@ -1,0 +1,136 @@
+"""The Agent service's calls for volumes, passed to Volumes."""
+
+import asyncio
+import subprocess
+from typing import Any
+
+from flota.rpc.errors import Internal, InvalidArgument
+from flota.v1 import types_pb2 as types
+from flota.v1.local_pb2 import (
+    CreateVolumeRequest,
+    CreateVolumeResponse,
+    ListVolumesRequest,
+    ListVolumesResponse,
+    PruneVolumesRequest,
+    PruneVolumesResponse,
+    RemoveVolumeRequest,
+    RemoveVolumeResponse,
+)
+from flota.v1.volume_labels import ANONYMOUS
+from flota.worker.engine_events import EventSource
+from flota.worker.images.unpack import total_size
+from flota.worker.labels import has_labels
+from flota.worker.runtime.container import BadContainer
+from flota.worker.volumes import driver_mounts
+from flota.worker.volumes.store import BrokenVolume, Volume, VolumeNotFound, Volumes
+
+_UNKNOWN = -1
+
+
+class VolumeCalls(EventSource):
+    """Mixin for the servicer, which has the volumes as `volumes`."""
+
+    volumes: Volumes
+
+    async def CreateVolume(self, request: CreateVolumeRequest, context: Any) -> CreateVolumeResponse:
+        """Raises InvalidArgument, Internal."""
+        before = {volume.name for volume in self.volumes.all()}
+        try:
+            volume = await self.volumes.create(request.name, request.driver, request.labels)
+        except BadContainer as error:
+            raise InvalidArgument(str(error)) from None
+        except OSError as error:
+            raise Internal(f"the volume could not be made: {error}") from None
+        if volume.name not in before:
+            self.record_event("volume", "create", volume.name, driver="local")
+        return CreateVolumeResponse(volume=self._shown(volume))
+
+    async def ListVolumes(self, request: ListVolumesRequest, context: Any) -> ListVolumesResponse:
+        """Those of this node."""
+        volumes = await asyncio.to_thread(self._wanted, request)
+        named = await self.volumes.service_users([volume.name for volume in volumes])
+        for volume in volumes:
+            volume.services.extend(sorted(named.services.get(volume.name, ())))
+            volume.services_unknown = bool(named.doubt) and ANONYMOUS not in volume.labels
+        return ListVolumesResponse(volumes=volumes)
+
+    async def RemoveVolume(self, request: RemoveVolumeRequest, context: Any) -> RemoveVolumeResponse:
+        """Raises NotFound, FailedPrecondition (in use), Internal."""
+        try:
+            await self.volumes.remove(request.name)
+            self.record_event("volume", "destroy", request.name, driver="local")
+        except VolumeNotFound:
+            if not request.force:
+                raise
+        except (OSError, subprocess.SubprocessError) as error:
+            raise Internal(f"volume {request.name} could not be removed: {error}") from None
+        return RemoveVolumeResponse()
+
+    async def PruneVolumes(self, request: PruneVolumesRequest, context: Any) -> PruneVolumesResponse:
+        """Those that nothing uses, as Docker has it only those without a name if not `all`.
+
+        Raises Unavailable, Internal.
+        """
+        sizes: dict[str, int] = {}
+
+        def wanted(volume: Volume) -> bool:
+            if not has_labels(volume.labels, request.labels):
+                return False
+            if request.HasField("only") and volume.name not in request.only.names:
+                return False
+            if not request.all and ANONYMOUS not in volume.labels:
+                # A person named it, and may still need it.
+                return False
+            sizes[volume.name] = self._size(volume)
+            return True
+
+        try:
+            names = await self.volumes.prune(wanted)
+        except (OSError, subprocess.SubprocessError) as error:
+            raise Internal(f"a volume could not be removed: {error}") from None
+        for name in names:
+            self.record_event("volume", "destroy", name, driver="local")
+        reclaimed = sum(max(0, sizes[name]) for name in names)
+        self.record_event("volume", "prune", "", reclaimed=str(reclaimed))
+        return PruneVolumesResponse(names=names, reclaimed_bytes=reclaimed)
+
+    def _wanted(self, request: ListVolumesRequest) -> list[types.Volume]:
+        result = []
+        for volume in self.volumes.all():
+            if request.names and volume.name not in request.names:
+                continue
+            shown = self._shown(volume)
+            shown.task_ids.extend(sorted(self.volumes.users(volume.name)))
+            shown.size_bytes = self._size(volume) if request.sizes else _UNKNOWN
+            result.append(shown)
+        return result
+
+    def _shown(self, volume: Volume) -> types.Volume:
+        shown = described(volume)
+        shown.mountpoint = str(self.volumes.mountpoint(volume.name))
+        return shown
+
+    def _size(self, volume: Volume) -> int:
+        # What a driver mounts is somewhere else.
+        return (
+            _UNKNOWN
+            if volume.options or isinstance(volume, BrokenVolume)
+            else total_size(self.volumes.mountpoint(volume.name))
+        )
+
+
+def described(volume: Volume) -> types.Volume:
+    """A volume as it is reported to managers."""
+    shown = types.Volume(name=volume.name, driver="local", options=volume.options, labels=volume.labels)
+    if isinstance(volume, BrokenVolume):
+        shown.trouble = volume.trouble
+    else:
+        shown.created_at.FromJsonString(volume.created)
+    return shown
+
+
+def without_credentials(volume: types.Volume) -> types.Volume:
+    """As stored in the cluster's state, which every user may read: without the names and passwords for servers."""
+    if "o" in volume.options:
+        volume.options["o"] = driver_mounts.without_credentials(volume.options["o"])[0]
+    return volume

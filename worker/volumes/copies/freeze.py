@@ -1,0 +1,83 @@
+"""Freezes containers for a limited time. Blocks.
+
+Three parties end a freeze, so that any two may die: this process, each container's keeper at the deadline
+(runtime/watchdog_program.py), and the worker when this process has ended.
+"""
+
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from flota.worker.runtime.watchdog_program import is_all_frozen, now, set_frozen, write_deadline
+
+_POLL = 0.001
+
+
+class Freeze:
+    """`containers` are pairs of a control group and a deadline's file; that is empty for one that a user has paused.
+
+    `thawed` is called once, from any thread, as soon as they run again. Methods raise OSError.
+    """
+
+    def __init__(self, containers: Sequence[Sequence[str]], budget: float, thawed: Callable[[], None]) -> None:
+        self.seconds = 0.0
+        self._groups = [group for group, _ in containers]
+        self._ours = [(group, file) for group, file in containers if file]
+        self._budget = budget
+        self._thawed = thawed
+        self._lock = threading.Lock()
+        self._is_over = False
+        self._began = now()
+        self._timer = threading.Timer(budget, self.end)
+
+    def begin(self) -> bool:
+        """Whether all their processes stand still within the budget."""
+        with self._lock:
+            if self._ours:
+                self._timer.start()
+            for group, file in self._ours:
+                # The container may have ended.
+                with suppress(FileNotFoundError):
+                    write_deadline(file, self._began + self._budget)
+                    set_frozen(group, True)
+        while not self.holds():
+            with self._lock:
+                if self._is_over or now() > self._began + self._budget:
+                    return False
+                # On cgroup v1 a process that was busy in the kernel is frozen only by another request.
+                for group, _ in self._ours:
+                    with suppress(FileNotFoundError):
+                        set_frozen(group, True)
+            time.sleep(_POLL)
+        return True
+
+    def holds(self) -> bool:
+        """Whether all stand still, and nobody has had a reason to thaw them."""
+        is_late = bool(self._ours) and now() >= self._began + self._budget
+        return not is_late and not self._is_over and all(map(_stands_still, self._groups))
+
+    def end(self) -> None:
+        """Thaw them. May be repeated."""
+        self._timer.cancel()
+        with self._lock:
+            if self._is_over:
+                return
+            self._is_over = True
+            for group, file in self._ours:
+                with suppress(FileNotFoundError):
+                    set_frozen(group, False)
+                    os.unlink(file)
+            self.seconds = now() - self._began if self._ours else 0.0
+            self._thawed()
+
+
+def _stands_still(group: str) -> bool:
+    try:
+        return is_all_frozen(group)
+    except FileNotFoundError:
+        # A group is removed when its last process has ended; but its parent must be there.
+        if not os.path.isdir(os.path.dirname(group)):
+            raise
+        return True

@@ -1,0 +1,52 @@
+"""The helper process that takes crash-consistent states of volumes into their shadows.
+
+For each state: passes while the writers run; then a freeze, and a last pass that reads only what has changed since.
+A pass that outlasts the budget goes on after the thaw: it gives no state, but leaves less for the next one.
+"""
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from flota.worker.volumes.copies.freeze import Freeze
+from flota.worker.volumes.transfer import helper
+from flota.worker.volumes.transfer.helper import Order
+from flota.worker.volumes.transfer.mirror import Mirror
+
+_MOST_PASSES = 3
+
+
+def main(next_order: Callable[[], Order]) -> None:
+    """The first order names sources and shadows. Then two orders make a state: its budget, and whom to freeze."""
+    mirrors = [Mirror(Path(source), Path(shadow)) for source, shadow in next_order()["volumes"]]
+    while True:
+        budget = next_order()["budget"]
+        _catch_up(mirrors, budget)
+        helper.say(ready=True)
+        freeze = Freeze(next_order()["containers"], budget, lambda: helper.say(thawed=True))
+        try:
+            is_frozen = freeze.begin()
+            for mirror in mirrors if is_frozen else ():
+                mirror.run(settle=False)
+            is_whole = is_frozen and freeze.holds()
+        finally:
+            freeze.end()
+        for mirror in mirrors:
+            mirror.finish()
+        clones = all(mirror.clones for mirror in mirrors)
+        helper.say(frozen=is_frozen, whole=is_whole, seconds=freeze.seconds, clones=clones)
+
+
+def _catch_up(mirrors: list[Mirror], budget: float) -> None:
+    """Until a pass is so short that little can have changed meanwhile."""
+    for _ in range(_MOST_PASSES):
+        began = time.monotonic()
+        for mirror in mirrors:
+            mirror.run(settle=True)
+            mirror.finish()
+        if time.monotonic() - began < budget:
+            return
+
+
+if __name__ == "__main__":
+    helper.run(main)

@@ -1,0 +1,281 @@
+"""Copies of volumes on this node, and how a directory changes its role (docs/architecture/volumes.md).
+
+The copy of NAME is the volume NAME.copy, which no container may mount. Only a copy is ever overwritten: any other
+volume that is in the way gets a new name. Each step is durable, and can be repeated after a crash.
+"""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+import structlog
+
+from flota.base.background import to_the_end
+from flota.rpc.auth.identity import Identity
+from flota.rpc.errors import FailedPrecondition
+from flota.v1.volume_moves import MOVE_SERIALS
+from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
+from flota.worker.images.files import write_durably
+from flota.worker.runtime import mounts
+from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
+from flota.worker.volumes.transfer import fallback, journal, sessions
+
+_log = structlog.get_logger("volumes")
+# Seconds for which containers that have ended may still have a volume.
+_RELEASE_LIMIT = 10.0
+_RELEASE_POLL = 0.01
+# In a volume's directory: the epoch in which a move has sent it.
+_SENT = "sent"
+
+
+def copy_name(name: str) -> str:
+    """The name of a volume's copy."""
+    return f"{name}.copy"
+
+
+class Copies:
+    """Methods raise FlotaError, BadContainer (an invalid name), OSError.
+
+    `only_reads(container, volume)`: it is a task that cannot write to the volume, which may be renamed beside it.
+    """
+
+    def __init__(self, volumes: Volumes, only_reads: Callable[[str, str], bool] = lambda *_: False) -> None:
+        self.volumes = volumes
+        self._only_reads = only_reads
+        self._receivers: dict[str, sessions.Receiver] = {}
+
+    def obstacle(self, volume: Volume, as_copy: bool = False) -> str:
+        """Why a volume can neither be moved nor be replaced; empty if it can."""
+        if isinstance(volume, BrokenVolume):
+            return volume.trouble
+        if as_copy and not volume.copy_of:
+            return f"volume {volume.name} is no copy, and has the name that the copy needs"
+        if volume.options:
+            return f"volume {volume.name} has driver options"
+        if not as_copy and mounts.is_mounted(self.volumes.mountpoint(volume.name)):
+            return f"a disk is mounted at volume {volume.name}"
+        return ""
+
+    def source(self, name: str, epoch: int) -> Path:
+        """The data of a volume of which this node is the home in `epoch`."""
+        volume = self._plain(name)
+        if volume is None or volume.copy_of:
+            raise VolumeNotFound(f"no such volume: {name}")
+        return self.volumes.mountpoint(name)
+
+    async def mark_as_sent(self, name: str, epoch: int) -> None:
+        """Before a move. Only this directory may become a copy afterwards, and no later one of the same name."""
+        async with self.volumes.lock(name):
+            await asyncio.to_thread(write_durably, self.volumes.directory / name / _SENT, str(epoch).encode())
+
+    def _was_sent(self, name: str, epoch: int) -> bool:
+        with suppress(FileNotFoundError):
+            return (self.volumes.directory / name / _SENT).read_text() == str(epoch)
+        return False
+
+    def _holders(self, name: str) -> set[str]:
+        return {user for user in self.volumes.users(name) if not self._only_reads(user, name)}
+
+    @asynccontextmanager
+    async def unused(self, name: str) -> AsyncIterator[None]:
+        """Wait until only readers have the volume; those that want it then wait until the block ends."""
+        deadline = asyncio.get_running_loop().time() + _RELEASE_LIMIT
+        while True:
+            async with self.volumes.lock(name):
+                if not (users := self._holders(name)):
+                    yield
+                    return
+            if asyncio.get_running_loop().time() > deadline:
+                raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
+            await asyncio.sleep(_RELEASE_POLL)
+
+    @asynccontextmanager
+    async def receiving(
+        self, identity: Identity, host: str, request: ReceiveVolumeRequest
+    ) -> AsyncIterator[sessions.Receiver]:
+        """A receiver for the volume's copy, which is created if needed. Ends an earlier receiver."""
+        name = copy_name(request.name)
+        check_name(request.name)
+        await self.retire(
+            RetireVolumeRequest(name=request.name, home_id=request.home_id, epoch=request.epoch, undo=True)
+        )
+        async with self._copy_alone(request.name):
+            await self._prepare(request)
+            await self._release(name, request.recorded_serial)
+            async with sessions.receiving(identity, host, self.volumes.directory / name, request) as receiver:
+                self._receivers[request.name] = receiver
+                self.volumes.receiving.add(name)
+                try:
+                    yield receiver
+                finally:
+                    del self._receivers[request.name]
+                    self.volumes.receiving.discard(name)
+
+    async def _release(self, name: str, serial: int) -> bool:
+        return await to_the_end(asyncio.to_thread(journal.release, self.volumes.directory / name, serial))
+
+    async def _prepare(self, request: ReceiveVolumeRequest) -> None:
+        name = copy_name(request.name)
+        copy = self._plain(name, as_copy=True)
+        if copy is not None and self._is_irreplaceable(copy, request):
+            await sessions.replay(self.volumes.directory / name)
+            await self._rename(copy, self._free_name(request.name, copy.epoch), copy_of="")
+            copy = None
+        created = request.created or datetime.now(UTC).isoformat()
+        wanted = replace(copy or Volume(name, created), labels=dict(request.labels), copy_of=request.home_id)
+        if (wanted := replace(wanted, created=request.created or wanted.created)) != copy:
+            await asyncio.to_thread(self.volumes.create_files if copy is None else self.volumes.write, wanted)
+            self.volumes.changed()
+
+    def _is_irreplaceable(self, copy: Volume, request: ReceiveVolumeRequest) -> bool:
+        """Whether it is of an earlier volume of this name, or has writes that the sender lacks."""
+        is_whole = bool(copy.serial) or fallback.exists(self.volumes.directory / copy.name)
+        is_other = bool(request.created) and copy.created != request.created
+        was_passed_over = copy.epoch == request.promoted_epoch and copy.serial > request.promoted_serial > 0
+        return copy.epoch > request.epoch or (is_other and is_whole) or was_passed_over
+
+    async def adopt(self, request: AdoptCopyRequest) -> str:
+        """Make the copy the volume. Returns the new name of a volume that was in the way."""
+        name, state = request.name, (request.epoch, request.serial)
+        check_name(name)
+        new_state = (request.new_epoch or request.epoch + 1, request.serial)
+        is_promotion = bool(request.new_epoch)
+        there = self.volumes.get(name)
+        if is_promotion and there is not None and (there.copy_of or there.serial > MOVE_SERIALS):
+            # An adoption was interrupted, or was that of a move that has failed.
+            undo = RetireVolumeRequest(name=name, home_id=request.home_id, epoch=request.new_epoch - 1, undo=True)
+            await self.retire(undo)
+        async with self._copy_alone(name), self.volumes.lock(name):
+            there, copy = self._plain(name), self._plain(copy_name(name), as_copy=True)
+            if copy is None and there is not None and (there.epoch, there.serial) in (state, new_state):
+                copy, there = there, None
+            elif copy is not None and (
+                await self._release(copy.name, request.serial)
+                or (is_promotion and fallback.exists(self.volumes.directory / copy.name))
+            ):
+                await sessions.replay(self.volumes.directory / copy.name)
+                copy = self._plain(copy.name, as_copy=True)
+            if copy is None or not copy.serial:
+                raise FailedPrecondition(f"this node has no whole copy of volume {name}")
+            # A round of copies may have come after the one that the managers know.
+            is_later = state < (copy.epoch, copy.serial) < (new_state[0], 0) and is_promotion
+            if copy.name != name and (copy.epoch, copy.serial) != state and not is_later:
+                raise FailedPrecondition(f"the copy of volume {name} has another state, {copy.epoch}.{copy.serial}")
+            aside = await self._set_aside(there) if there is not None else ""
+            if copy.name != name:
+                # Its absence tells that no container has had the volume since.
+                with suppress(FileNotFoundError):
+                    (self.volumes.directory / copy.name / "users").rmdir()
+            await self._rename(copy, name, copy_of="", epoch=new_state[0], serial=request.serial)
+            return aside
+
+    async def retire(self, request: RetireVolumeRequest) -> None:
+        """Make the volume a copy, in place of an older one."""
+        name = request.name
+        check_name(name)
+        if not self._may_retire(request):
+            return
+        async with self._copy_alone(name), self.unused(name):
+            volume = self._plain(name)
+            if volume is None or not self._may_retire(request):
+                return
+            if (older := self._plain(copy_name(name), as_copy=True)) is not None:
+                await asyncio.to_thread(mounts.delete, self.volumes.directory / older.name)
+            if request.undo:
+                # After a promotion that was not committed, the managers still count on this state.
+                serial = volume.serial if volume.serial <= MOVE_SERIALS else 0
+            else:
+                serial = request.serial
+                await self.discard_fallback(name)
+            for reader in self.volumes.users(name):
+                # Its release would wait for the copy's lock, which a receiver holds.
+                (self.volumes.directory / name / "users" / reader).unlink()
+            # The record first: from then on no container can mount it.
+            volume = replace(volume, copy_of=request.home_id, epoch=request.epoch, serial=serial)
+            await asyncio.to_thread(self.volumes.write, volume)
+            await self._rename(volume, copy_name(name))
+
+    async def discard_fallback(self, name: str) -> None:
+        """For a volume whose home this node is: free the room of the copy that it has taken the place of."""
+        await to_the_end(asyncio.to_thread(fallback.discard, self.volumes.directory / name))
+
+    def _may_retire(self, request: RetireVolumeRequest) -> bool:
+        volume = self.volumes.get(request.name)
+        if volume is None or not request.undo:
+            return volume is not None and volume.epoch <= request.epoch and self._was_sent(volume.name, request.epoch)
+        is_untouched = not (self.volumes.directory / request.name / "users").exists()
+        is_meant = volume.serial > 0 and request.serial in (0, volume.serial) and volume.epoch == request.epoch + 1
+        return bool(volume.copy_of) or (is_untouched and is_meant)
+
+    async def set_aside(self, name: str, epoch: int) -> str:
+        """Rename the volume of a former home, up to `epoch`, to NAME.diverged-EPOCH; returns that name, or ""."""
+        check_name(name)
+        async with self.volumes.lock(name):
+            volume = self._plain(name)
+            is_former = volume is not None and volume.epoch <= epoch and not volume.copy_of
+            return await self._set_aside(volume) if volume is not None and is_former else ""
+
+    async def _set_aside(self, volume: Volume) -> str:
+        if users := self._holders(volume.name):
+            raise VolumeInUse(f"this node has another volume {volume.name}, used by {', '.join(sorted(users))}")
+        if not await asyncio.to_thread(_has_files, self.volumes.mountpoint(volume.name)):
+            await asyncio.to_thread(mounts.delete, self.volumes.directory / volume.name)
+            self.volumes.changed()
+            return ""
+        name = self._free_name(volume.name, volume.epoch)
+        await self._rename(volume, name, copy_of="")
+        _log.warning("a volume was set aside", volume=volume.name, new_name=name)
+        return name
+
+    def _free_name(self, name: str, epoch: int) -> str:
+        names = (f"{name}.diverged-{epoch}{f'-{number}' if number > 1 else ''}" for number in count(1))
+        return next(one for one in names if not (self.volumes.directory / one).exists())
+
+    async def _rename(
+        self, volume: Volume, name: str, copy_of: str | None = None, epoch: int = 0, serial: int = 0
+    ) -> None:
+        """The directory first, then its record."""
+        renamed = replace(
+            volume, name=name, copy_of=volume.copy_of if copy_of is None else copy_of,
+            epoch=epoch or volume.epoch, serial=serial or volume.serial,
+        )  # fmt: skip
+
+        def rename() -> None:
+            directory = self.volumes.directory
+            (directory / volume.name).rename(directory / name)
+            descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+            self.volumes.write(renamed)
+
+        await to_the_end(asyncio.to_thread(rename))
+        self.volumes.changed()
+
+    def _plain(self, name: str, as_copy: bool = False) -> Volume | None:
+        volume = self.volumes.get(name)
+        if volume is not None and (obstacle := self.obstacle(volume, as_copy)):
+            raise FailedPrecondition(obstacle)
+        return volume
+
+    @asynccontextmanager
+    async def _copy_alone(self, name: str) -> AsyncIterator[None]:
+        """The lock of a volume's copy, which a receiver holds: that one is ended."""
+        lock = self.volumes.lock(copy_name(name))
+        while lock.locked():
+            if (receiver := self._receivers.get(name)) is not None:
+                receiver.helper.kill()
+            await asyncio.sleep(_RELEASE_POLL)
+        async with lock:
+            yield
+
+
+def _has_files(directory: Path) -> bool:
+    with os.scandir(directory) as entries:
+        return next(entries, None) is not None

@@ -1,0 +1,152 @@
+"""Copies an image's directory into a new volume: a separate program, run in the volume.
+
+    python -m flota.worker.volumes.copy_up CONTENT TOKEN VOLUME [USER-NAMESPACE]
+
+Owners, modes, extended attributes, times, hard links and holes are kept. Other containers may already use the volume:
+it is this program's root directory, so their symbolic links cannot lead out of it, and their files are not overwritten.
+
+The copy is made in a directory of its own inside the volume, which is renamed when it is whole; then its entries are
+moved up. Nothing is ever deleted but what is below these two names, which TOKEN makes unique.
+"""
+
+import errno
+import os
+import shutil
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+
+from flota.worker.chroot import enter
+from flota.worker.images.attributes import chown, copy_attributes, set_time
+
+_CHUNK = 1 << 20
+_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_PREFIX = ".flota-fill-"
+
+
+def has_data(directory: str | os.PathLike[str]) -> bool:
+    """Whether a volume has anything but unfinished copies, which may be another node's on a share. Raises OSError."""
+    with os.scandir(directory) as entries:
+        return any(not entry.name.startswith(_PREFIX) for entry in entries)
+
+
+def fill(content: int, token: str) -> None:
+    """Fill the root directory if it is empty, or finish the attempt with the same token. Raises OSError."""
+    partial, whole = f"/{_PREFIX}{token}.partial", f"/{_PREFIX}{token}"
+    if os.path.lexists(partial):
+        shutil.rmtree(partial)
+    if not os.path.lexists(whole):
+        if has_data("/"):
+            return
+        os.mkdir(partial, 0o700)
+        try:
+            os.chdir(partial)
+            _copy_tree(content)
+            os.chdir("/")
+            if has_data("/"):
+                return
+            copy_attributes(content, "/")
+            os.rename(partial, whole)
+        finally:
+            shutil.rmtree(partial, ignore_errors=True)
+    for name in os.listdir(whole):
+        _move(f"{whole}/{name}", f"/{name}")
+    shutil.rmtree(whole)
+    set_time("/", os.fstat(content).st_mtime_ns)
+
+
+def _move(source: str, target: str) -> None:
+    """Never replaces `target`. NFS has no RENAME_NOREPLACE, and directories and some shares have no hard links."""
+    try:
+        os.link(source, target, follow_symlinks=False)
+    except OSError:
+        if not os.path.lexists(target):
+            os.rename(source, target)
+
+
+def _copy_tree(content: int) -> None:
+    """Copy the directory `content`, a descriptor, into the current one. Raises OSError."""
+    directories = []
+    known: dict[tuple[int, int], str] = {}
+    for folder, inner, files, here in os.fwalk(".", dir_fd=content):
+        for name in [*inner, *files]:
+            path, status = f"{folder}/{name}", os.lstat(name, dir_fd=here)
+            with suppress(FileExistsError):
+                if stat.S_ISDIR(status.st_mode):
+                    directories.append(path)
+                    os.mkdir(path, 0o700)
+                elif (first := known.get((status.st_dev, status.st_ino))) is not None:
+                    os.link(first, path, follow_symlinks=False)
+                else:
+                    _copy(name, here, status, path)
+                    if status.st_nlink > 1:
+                        known[status.st_dev, status.st_ino] = path
+    # The times of directories, when nothing is made in them any more.
+    for path in reversed(directories):
+        source, target = os.open(path, _DIRECTORY, dir_fd=content), -1
+        try:
+            target = os.open(path, _DIRECTORY)
+            set_time(target, copy_attributes(source, target))
+        finally:
+            os.close(source)
+            if target >= 0:
+                os.close(target)
+
+
+def _copy(name: str, here: int, status: os.stat_result, path: str) -> None:
+    if stat.S_ISREG(status.st_mode):
+        source = os.open(name, os.O_RDONLY | os.O_NOFOLLOW, dir_fd=here)
+        try:
+            target = os.open(path, _NEW, 0o600)
+            try:
+                for offset, size in _parts(source, status.st_size):
+                    _copy_part(source, target, offset, size)
+                os.ftruncate(target, status.st_size)
+                set_time(target, copy_attributes(source, target))
+            finally:
+                os.close(target)
+        finally:
+            os.close(source)
+        return
+    if stat.S_ISLNK(status.st_mode):
+        os.symlink(os.readlink(name, dir_fd=here), path)
+    else:
+        os.mknod(path, status.st_mode, status.st_rdev)
+    chown(path, status.st_uid, status.st_gid)
+    set_time(path, status.st_mtime_ns)
+
+
+def _parts(source: int, size: int) -> Iterator[tuple[int, int]]:
+    """Where a file has content: offset and size."""
+    end = 0
+    while end < size:
+        try:
+            begin = os.lseek(source, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno == errno.ENXIO:
+                return
+            raise
+        end = os.lseek(source, begin, os.SEEK_HOLE)
+        yield begin, end - begin
+
+
+def _copy_part(source: int, target: int, offset: int, size: int) -> None:
+    while size:
+        data = os.pread(source, min(size, _CHUNK), offset)
+        if not data:
+            raise OSError(errno.EIO, "the image's file became shorter")
+        written = os.pwrite(target, data, offset)
+        offset, size = offset + written, size - written
+
+
+if __name__ == "__main__":
+    try:
+        opened = os.open(sys.argv[1], _DIRECTORY)
+        os.umask(0)
+        enter(*sys.argv[3:])
+        fill(opened, sys.argv[2])
+    except OSError as failure:
+        print(failure, file=sys.stderr)
+        sys.exit(1)

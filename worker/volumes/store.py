@@ -1,0 +1,395 @@
+"""Named volumes of this node: directories that outlive the tasks that use them (Docker's "local" driver).
+
+    STATE/volumes/NAME/volume.json   labels, driver options, when it was made
+                      /_data         what containers see; with driver options, what those mount
+                      /users/ID      an empty file for each container that uses it
+                      /filling       the token of a copy of an image's content that is not finished (copy_up.py)
+                      /sent          the epoch in which a move has sent it (volume_copies.py)
+                      /trial         where changed driver options are tried
+
+A volume is created at its first use and stays until it is removed.
+"""
+
+import asyncio
+import os
+import re
+import secrets
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from flota.base.stored import Unreadable, json_text, read_json, to_dataclass
+from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
+from flota.specs.rules.mounts import fault_of_options
+from flota.v1.types_pb2 import Driver, Mount
+from flota.v1.volume_labels import ANONYMOUS
+from flota.worker import private_directories
+from flota.worker.images.files import write_durably
+from flota.worker.runtime import mounts, processes, shares
+from flota.worker.runtime.container import BadContainer, ContainerError
+from flota.worker.runtime.user_namespace import UserNamespace
+from flota.worker.volumes import driver_mounts
+from flota.worker.volumes.copy_up import has_data
+from flota.worker.volumes.users import ServiceUsers, no_services
+
+_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
+_DRIVERS = ("", "local")
+_COPY_UP = "flota.worker.volumes.copy_up"
+_COPY_LIMIT = 3600.0
+_FIRST_FIELDS = ("name", "created", "labels", "options")
+
+
+class VolumeInUse(FailedPrecondition):
+    """A container uses the volume. The message is for users."""
+
+
+class VolumeNotFound(NotFound):
+    """There is no such volume on this node. The message is for users."""
+
+
+@dataclass(frozen=True)
+class Volume:
+    """A volume's metadata. `options` are the driver's: type, device and o, as in mount(8)."""
+
+    name: str
+    created: str
+    labels: dict[str, str] = field(default_factory=dict)
+    options: dict[str, str] = field(default_factory=dict)
+    # Of a copy (volume_copies.py): the id of the home whose data it has.
+    copy_of: str = ""
+    # The state that it got from another node; serial 0 = no whole one.
+    epoch: int = 0
+    serial: int = 0
+
+
+@dataclass(frozen=True)
+class BrokenVolume(Volume):
+    """A volume whose volume.json cannot be read: it may not be used, as the place of its data is unknown."""
+
+    trouble: str = ""
+
+
+class Volumes:
+    """The volumes in `directory`. `changed` is called when one was created or removed."""
+
+    def __init__(self, directory: Path) -> None:
+        self.changed: Callable[[], None] = lambda: None
+        self.service_users: Callable[[list[str]], Awaitable[ServiceUsers]] = no_services
+        # Copies that a transfer writes to.
+        self.receiving: set[str] = set()
+        self.directory = directory
+        self._stamp: tuple[int, int, int] | None = None
+        # A lock exists as long as a task holds it or waits for it.
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def restrict_access(self) -> None:
+        """Let only root read the volumes: they have passwords and setuid programs. Blocks. Raises OSError."""
+        private_directories.directory(self.directory)
+        for file in self.directory.glob("*/volume.json"):
+            file.chmod(0o600)
+
+    async def use(
+        self, user: str, mount: Mount, content: Path, users: UserNamespace | None = None, *, new_options: bool = False
+    ) -> Path:
+        """The directory of the volume that `mount` names, created if needed; `user` uses it until `release`.
+
+        `content` is the image's directory at the mount's target, which is copied into an empty volume; `users` is the
+        container's user namespace. `new_options`: other driver options replace the volume's, instead of being refused.
+        Raises BadContainer, ContainerError.
+        """
+        name = mount.source
+        if new_options:
+            await self._take_over_options(mount)
+        volume = await self.hold(user, mount)
+        async with self.lock(name):
+            data = self.directory / name / "_data"
+            if volume.options and not await asyncio.to_thread(mounts.is_mounted, data):
+                await driver_mounts.mount(name, volume.options, data)
+        if volume.options:
+            # Not under the lock: a server that is gone for good must not keep the volume from getting new options.
+            await shares.until_it_answers(data, tuple(sorted(volume.options.items())))
+        if not mount.volume_nocopy:
+            async with self.lock(name):
+                await copy_up(content, data, users)
+        return data
+
+    async def hold(self, user: str, mount: Mount) -> Volume:
+        """Create the volume of `mount` if needed; `user` uses it until `release`. Raises BadContainer, OSError."""
+        name = mount.source
+        check_name(name)
+        self._check_not_received(name)
+        driver = mount.volume_driver if mount.HasField("volume_driver") else None
+        async with self.lock(name):
+            volume = await self._get_or_create(name, driver, mount.volume_labels)
+            self._add_user(name, user)
+            return volume
+
+    async def hold_existing(self, user: str, name: str) -> Volume | None:
+        """As `hold`, but creates none: a volume may be moved away or removed while its lock is awaited."""
+        check_name(name)
+        async with self.lock(name):
+            if (volume := self.get(name)) is not None:
+                self._add_user(name, user)
+            return volume
+
+    def check_existing(self, names: Iterable[str]) -> None:
+        """Raises BadContainer unless these volumes are here."""
+        for name in names:
+            if self.get(name) is None:
+                raise BadContainer(f"this node has lost volume {name}, and no empty one is made in its place")
+
+    async def release(self, user: str) -> None:
+        """`user` uses its volumes no longer; those without users are unmounted. Raises OSError."""
+        if self._is_empty():
+            return
+        for held in await asyncio.to_thread(self._used_by, user):
+            async with self.lock(held.name):
+                (held / "users" / user).unlink(missing_ok=True)
+                volume = self.get(held.name)
+                # A disk that an operator has mounted at a plain volume stays.
+                if volume is not None and volume.options and not self.users(held.name):
+                    await shares.call(("unmount", held.name), partial(mounts.unmount, held / "_data"))
+
+    async def create(self, name: str, driver: Driver, labels: Mapping[str, str], user: str = "") -> Volume:
+        """Create a volume, with a generated name if `name` is empty; an existing one is returned if its options match.
+
+        `user` uses it until `release`. Raises BadContainer, OSError.
+        """
+        if not name:
+            name, labels = secrets.token_hex(32), {**labels, ANONYMOUS: ""}
+        check_name(name)
+        self._check_not_received(name)
+        async with self.lock(name):
+            volume = await self._get_or_create(name, driver, labels)
+            if user:
+                self._add_user(name, user)
+            return volume
+
+    async def adopt(self, data: Path) -> Volume:
+        """Move the directory `data` into a new anonymous volume. Raises OSError."""
+        volume = await self.create("", Driver(), {})
+        # Replaces the empty directory atomically, as it is on the same disk.
+        await asyncio.to_thread(data.rename, self.mountpoint(volume.name))
+        return volume
+
+    def mountpoint(self, name: str) -> Path:
+        """The directory that containers see."""
+        return self.directory / name / "_data"
+
+    def all(self) -> list[Volume]:
+        """All volumes, by name; a BrokenVolume for each that cannot be read."""
+        names = sorted(os.listdir(self.directory)) if self.directory.is_dir() else []
+        return [volume for name in names if (volume := self.get(name))]
+
+    def directory_changed(self) -> bool:
+        """Whether volumes may have come or gone since the last call, also by an operator's mount(8) or mv(1)."""
+        before, self._stamp = self._stamp, None
+        with suppress(OSError):
+            status = self.directory.stat()
+            self._stamp = status.st_dev, status.st_ino, status.st_ctime_ns
+        return self._stamp != before
+
+    def users(self, name: str) -> set[str]:
+        """The containers that use a volume."""
+        with suppress(FileNotFoundError):
+            return set(os.listdir(self.directory / name / "users"))
+        return set()
+
+    async def remove(self, name: str) -> None:
+        """Delete a volume with its data; of one with driver options only the record.
+
+        Raises VolumeNotFound, VolumeInUse, OSError.
+        """
+        self._check_unused(name)
+        if services := (await self.service_users([name])).services.get(name):
+            raise VolumeInUse(
+                f"volume {name} is used by service {', '.join(sorted(services))}: remove the service or its mount first"
+            )
+        await self._delete(name)
+
+    async def prune(self, wanted: Callable[[Volume], bool]) -> list[str]:
+        """Remove unused volumes for which `wanted` is true; returns their names. Raises Unavailable, OSError."""
+
+        def candidates() -> list[Volume]:
+            readable = (one for one in self.all() if not isinstance(one, BrokenVolume))
+            return [one for one in readable if not self.users(one.name) and wanted(one)]
+
+        volumes = await asyncio.to_thread(candidates)
+        named = await self.service_users([volume.name for volume in volumes])
+        if named.doubt and any(ANONYMOUS not in volume.labels for volume in volumes):
+            raise Unavailable(f"nothing was pruned, as only managers know which volumes services use: {named.doubt}")
+        gone = []
+        for volume in volumes:
+            if volume.name not in named.services:
+                with suppress(VolumeInUse, VolumeNotFound):
+                    await self._delete(volume.name)
+                    gone.append(volume.name)
+        return gone
+
+    def _check_unused(self, name: str) -> None:
+        if not _NAME.fullmatch(name) or self.get(name) is None:
+            raise VolumeNotFound(f"no such volume: {name}")
+        if users := self.users(name):
+            raise VolumeInUse(f"volume {name} is used by {', '.join(sorted(users))}")
+        if name in self.receiving:
+            raise VolumeInUse(f"volume {name} is a copy that is being received")
+
+    def _check_not_received(self, name: str) -> None:
+        """A transfer holds the volume's lock for as long as it lasts."""
+        if name in self.receiving:
+            raise BadContainer(f"volume {name} is a copy that is being received")
+
+    async def _delete(self, name: str) -> None:
+        self._check_unused(name)
+        async with self.lock(name):
+            self._check_unused(name)
+            await shares.call(("unmount", name), partial(mounts.unmount_below, self.directory / name))
+            await asyncio.to_thread(mounts.delete, self.directory / name)
+        self.changed()
+
+    async def _take_over_options(self, mount: Mount) -> None:
+        """Give a volume whose data is elsewhere the mount's options, if they can be mounted. Raises ContainerError.
+
+        Containers that use it keep the mount that they have.
+        """
+        name = mount.source
+        check_name(name)
+        wanted = _options(name, mount.volume_driver)
+        async with self.lock(name):
+            known = self.get(name)
+            if known is None or not known.options or not wanted or wanted == known.options:
+                return
+            trial = self.directory / name / "trial"
+            trial.mkdir(exist_ok=True)
+            try:
+                await driver_mounts.mount(name, wanted, trial)
+                # Not in a thread: a container that is being created must not find the directory between the two.
+                _replace_mount(trial, self.mountpoint(name))
+                await asyncio.to_thread(self.write, replace(known, options=wanted))
+            finally:
+                mounts.unmount(trial)
+        self.changed()
+
+    def _add_user(self, name: str, user: str) -> None:
+        users = self.directory / name / "users"
+        users.mkdir(exist_ok=True)
+        (users / user).touch()
+
+    def _is_empty(self) -> bool:
+        try:
+            with os.scandir(self.directory) as volumes:
+                return next(volumes, None) is None
+        except FileNotFoundError:
+            return True
+
+    def _used_by(self, user: str) -> list[Path]:
+        return [file.parent.parent for file in self.directory.glob(f"*/users/{user}")]
+
+    async def _get_or_create(self, name: str, driver: Driver | None, labels: Mapping[str, str]) -> Volume:
+        """`driver` None accepts an existing volume with any options. Raises BadContainer, OSError."""
+        wanted = _options(name, driver or Driver())
+        known = self.get(name)
+        if isinstance(known, BrokenVolume):
+            raise BadContainer(f"volume {name} is here, but cannot be used: {known.trouble}")
+        if known is not None and known.copy_of:
+            raise BadContainer(f"volume {name} is a copy, which flota overwrites: it cannot be mounted")
+        if known is not None:
+            if driver is not None and wanted != known.options:
+                raise BadContainer(
+                    f"volume {name} exists on this node with other driver options: {known.options or 'none'}"
+                )
+            return known
+        volume = Volume(name, datetime.now(UTC).isoformat(), dict(labels), wanted)
+        await asyncio.to_thread(self.create_files, volume)
+        self.changed()
+        return volume
+
+    def create_files(self, volume: Volume) -> None:
+        """Make an empty volume. Blocks. Raises OSError."""
+        directory = self.directory / volume.name
+        private_directories.directory(self.directory)
+        (directory / "_data").mkdir(parents=True, exist_ok=True)
+        (directory / "_data").chmod(0o755)
+        self.write(volume)
+
+    def write(self, volume: Volume) -> None:
+        """Replace a volume's record. Blocks. Raises OSError."""
+        # The first release does not read a record with further fields; only volumes that were transferred need them.
+        record = {key: value for key, value in asdict(volume).items() if value or key in _FIRST_FIELDS}
+        write_durably(self.directory / volume.name / "volume.json", json_text(record))
+
+    def get(self, name: str) -> Volume | None:
+        """None if there is no such volume."""
+        path = self.directory / name / "volume.json"
+        try:
+            document = read_json(path)
+            # The directory's name counts: a volume that is renamed gets its new record afterwards.
+            return to_dataclass(Volume, {**document, "name": name}, path) if document is not None else None
+        except Unreadable as error:
+            return BrokenVolume(name, "", trouble=str(error))
+
+    def lock(self, name: str) -> asyncio.Lock:
+        """Held while a volume is created, changed, or given to a container."""
+        return self._locks.setdefault(name, asyncio.Lock())
+
+
+def check_name(name: str) -> None:
+    """Raises BadContainer."""
+    if not _NAME.fullmatch(name):
+        raise BadContainer(
+            f"invalid volume name {name!r}: letters, digits, _ . and -, at least two, a letter or digit first"
+        )
+
+
+async def copy_up(content: Path, data: Path, users: UserNamespace | None = None) -> None:
+    """Copy an image's directory into an empty one, with owners, modes and all. Raises ContainerError, OSError.
+
+    `users` is the container's user namespace. An interrupted copy is finished, unless others have put files there.
+    """
+    marker = data.parent / "filling"
+    token = await shares.call(data, partial(_begin_filling, content, data, marker))
+    if not token:
+        return
+    command = [sys.executable, "-P", "-m", _COPY_UP, str(content), token, str(data)]
+    if users is not None and (seen := users.inside(data)) != data:
+        command[-1:] = [str(seen), str(users.path)]
+    try:
+        done = await processes.run(command, limit=_COPY_LIMIT)
+    except TimeoutError:
+        raise ContainerError(f"copying the image's content into {data} took more than {_COPY_LIMIT:g} s") from None
+    if done.code != 0:
+        raise ContainerError(f"the image's content could not be copied into {data}: {done.output}")
+    marker.unlink()
+
+
+def _begin_filling(content: Path, data: Path, marker: Path) -> str:
+    """The token of the copy that is to be made or finished; empty if there is nothing to do."""
+    if not content.is_dir():
+        return ""
+    # The marker of earlier releases is empty: what their copy left cannot be told from a user's files, and stays.
+    if marker.exists() and (token := marker.read_text()):
+        return token
+    if has_data(data):
+        return ""
+    token = secrets.token_hex(8)
+    write_durably(marker, token.encode())
+    return token
+
+
+def _replace_mount(new: Path, data: Path) -> None:
+    mounts.unmount(data)
+    mounts.bind(new, data)
+
+
+def _options(name: str, driver: Driver) -> dict[str, str]:
+    """The driver's options, checked. Raises BadContainer."""
+    if driver.name not in _DRIVERS:
+        raise BadContainer(f"invalid driver {driver.name!r} of volume {name}: this node has only local")
+    if fault := fault_of_options(name, driver.options):
+        raise BadContainer(fault)
+    return dict(driver.options)

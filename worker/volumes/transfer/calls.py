@@ -1,0 +1,131 @@
+"""The VolumeTransfers service: what the leader asks of this node when a volume comes or goes."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
+from typing import Any
+
+from flota.rpc.auth.identity import Identity
+from flota.rpc.errors import FailedPrecondition, Internal, InvalidArgument
+from flota.v1.node_reach import WayTo, as_advertised
+from flota.v1.volume_transfers_pb2 import (
+    AdoptCopyRequest,
+    AdoptCopyResponse,
+    FetchImageRequest,
+    FetchImageResponse,
+    MeasureVolumesRequest,
+    MeasureVolumesResponse,
+    PassProgress,
+    ReceiveVolumeMessage,
+    ReceiveVolumeRequest,
+    RetireVolumeRequest,
+    RetireVolumeResponse,
+    SendVolumeRequest,
+)
+from flota.worker.images.store import ImageStore
+from flota.worker.runtime.container import BadContainer
+from flota.worker.volumes.copy_store import Copies, copy_name
+from flota.worker.volumes.store import Volumes
+from flota.worker.volumes.transfer import sessions, system, tree
+from flota.worker.volumes.transfer.mirror import has_reflinks
+
+
+class TransferCalls:
+    """`membership` gives this node's identity and the address at which others reach it. Calls raise FlotaError."""
+
+    def __init__(
+        self,
+        copies: Copies,
+        images: ImageStore,
+        membership: Callable[[], tuple[Identity, str]],
+        way_to: WayTo = as_advertised,
+    ) -> None:
+        self._way_to = way_to
+        self._copies = copies
+        self._volumes: Volumes = copies.volumes
+        self._images = images
+        self._membership = membership
+
+    async def MeasureVolumes(self, request: MeasureVolumesRequest, context: Any) -> MeasureVolumesResponse:
+        """Walks the volumes."""
+        with as_api_errors():
+            return await asyncio.to_thread(self._measure, list(request.names))
+
+    def _measure(self, names: list[str]) -> MeasureVolumesResponse:
+        directory = self._volumes.directory
+        free_bytes, free_files = system.room(directory if directory.exists() else directory.parent)
+        answer = MeasureVolumesResponse(free_bytes=free_bytes, free_files=free_files)
+        with suppress(OSError):
+            answer.has_reflinks = has_reflinks(directory)
+        for name in names:
+            for uses, local_name in ((answer.volumes, name), (answer.copies, copy_name(name))):
+                if (volume := self._volumes.get(local_name)) is None:
+                    continue
+                use = uses[name]
+                use.created, use.obstacle = volume.created, self._copies.obstacle(volume, local_name != name)
+                use.epoch, use.serial = volume.epoch, volume.serial
+                use.labels.update(volume.labels)
+                use.users.extend(sorted(self._volumes.users(local_name)))
+                if not use.obstacle:
+                    use.bytes, use.files = tree.measure(self._volumes.mountpoint(local_name))
+        return answer
+
+    async def ReceiveVolume(self, request: ReceiveVolumeRequest, context: Any) -> AsyncIterator[ReceiveVolumeMessage]:
+        """Until the sender leaves."""
+        if not request.sender_node_id or not request.home_id:
+            raise InvalidArgument("sender_node_id and home_id are needed")
+        with as_api_errors():
+            async with self._copies.receiving(*self._membership(), request) as receiver:
+                async for message in receiver.messages():
+                    yield message
+
+    async def SendVolume(self, requests: AsyncIterator[SendVolumeRequest], context: Any) -> AsyncIterator[PassProgress]:
+        """A pass of the live volume for each request."""
+        if (first := await anext(requests, None)) is None:
+            return
+        with as_api_errors():
+            async with AsyncExitStack() as stack:
+                source = self._copies.source(first.name, first.epoch)
+                await self._copies.mark_as_sent(first.name, first.epoch)
+                first.peer.host = self._way_to(first.peer.node_id, first.peer.host)
+                sending = sessions.sending(self._membership()[0], source, first.peer, first.bytes_per_second)
+                sender = await stack.enter_async_context(sending)
+                request: SendVolumeRequest | None = first
+                while request is not None:
+                    if request.serial:
+                        await stack.enter_async_context(self._copies.unused(first.name))
+                    async for progress in sender.send_pass(first.epoch, request.serial, settle=not request.serial):
+                        progress.users.extend(sorted(self._volumes.users(first.name)) if progress.done else ())
+                        yield progress
+                    request = await anext(requests, None)
+
+    async def AdoptCopy(self, request: AdoptCopyRequest, context: Any) -> AdoptCopyResponse:
+        """May be repeated."""
+        with as_api_errors():
+            return AdoptCopyResponse(set_aside_as=await self._copies.adopt(request))
+
+    async def RetireVolume(self, request: RetireVolumeRequest, context: Any) -> RetireVolumeResponse:
+        """May be repeated."""
+        with as_api_errors():
+            await self._copies.retire(request)
+        return RetireVolumeResponse()
+
+    async def FetchImage(self, request: FetchImageRequest, context: Any) -> FetchImageResponse:
+        """As a task would get it."""
+
+        async def credentials() -> str:
+            return request.registry_auth
+
+        await self._images.provide(request.reference, credentials)
+        return FetchImageResponse()
+
+
+@contextmanager
+def as_api_errors() -> Iterator[None]:
+    """Turn the errors of volumes and trees into FlotaErrors."""
+    try:
+        yield
+    except (BadContainer, tree.TransferError) as error:
+        raise FailedPrecondition(str(error)) from None
+    except OSError as error:
+        raise Internal(str(error)) from None

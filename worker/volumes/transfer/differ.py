@@ -1,0 +1,203 @@
+"""Finds the changes that bring a copy to the state of a tree, given an index of what the copy holds.
+
+A file is read only if its inode, size or ctime has changed, or if they could not be trusted when it was read last:
+- A store into a mapped page that is dirty already changes no time. After a sync every page is clean, and the next store
+  sets the ctime. So only a ctime from before the last sync is trusted.
+- A write sets the ctime at its start, and from a coarse clock. So that ctime must be older by a margin.
+"""
+
+import errno
+import os
+import stat
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from flota.worker.volumes.transfer import attributes, frames, system, tree
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.index import BLOCK, CHUNK, Entry, Hashes, Index, packed, unpacked
+
+_MARGIN_NS = 2_000_000_000
+_READ = os.O_RDONLY | os.O_CLOEXEC | os.O_NOATIME
+
+
+class Differ:
+    """`index` follows the changes as they are given out: after a pass that was not applied whole, it is of no use."""
+
+    def __init__(self, root: Path, index: Index) -> None:
+        self.index = index
+        # Of the pass in progress.
+        self.seen_bytes = self.seen_files = 0
+        self._root = root
+        self._trusted_before = 0
+
+    def changes(self, settle: bool) -> Iterator[Change]:
+        """One pass. `settle`: sync the file system first, so that later passes can skip more.
+
+        If the tree is still meanwhile, the changes give exactly its state. Raises TransferError, OSError.
+        """
+        told: set[str] = set()
+        for change in self._changes(settle):
+            if change.kind == frames.PUT and stat.S_ISDIR(attributes.type_and_size(change.data)[0]):
+                told.add(change.path)
+            elif change.kind in (frames.PUT, frames.CREATE):
+                # A link that is made anew changes its directory's time in the copy only.
+                directory = change.path.rpartition("/")[0] or tree.ROOT
+                if directory not in told:
+                    told.add(directory)
+                    entry = self.index.entries[directory]
+                    yield Change(frames.PUT, directory, entry.modified, entry.attributes)
+            yield change
+
+    def _changes(self, settle: bool) -> Iterator[Change]:
+        entries = self.index.entries
+        self.seen_bytes = self.seen_files = 0
+        missing = set(entries)
+        first_paths: dict[tuple[int, int], str] = {}
+        # Paths that get a new inode in this pass: their further names must be linked again.
+        made: set[str] = set()
+        with tree.opened(self._root) as root:
+            if settle and not system.is_in_memory(root):
+                began = time.time_ns()
+                system.sync_file_system(root)
+                self._trusted_before = began - _MARGIN_NS
+            for path, parent, name, status in tree.walk(root):
+                self.seen_files += 1
+                old = entries.get(path)
+                is_linked = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
+                if is_linked and (first := first_paths.get((status.st_dev, status.st_ino))):
+                    link = Entry(attributes.hard_link(first), 0)
+                    if old != link or first in made:
+                        self.index.put(path, link)
+                        yield Change(frames.PUT, path, 0, link.attributes)
+                elif old is not None and old.stamp == _stamp(status):
+                    self.seen_bytes += status.st_blocks * 512
+                elif (pinned := _pin(parent, name, status)) is None:
+                    continue
+                else:
+                    try:
+                        yield from self._compare(path, *pinned, old, made)
+                    finally:
+                        os.close(pinned[0])
+                if is_linked:
+                    first_paths.setdefault((status.st_dev, status.st_ino), path)
+                missing.discard(path)
+        for path in sorted(missing, reverse=True):
+            self.index.remove(path)
+            yield Change(frames.REMOVE, path)
+
+    def _compare(
+        self, path: str, pinned: int, status: os.stat_result, old: Entry | None, made: set[str]
+    ) -> Iterator[Change]:
+        stamp = _stamp(status) if status.st_ctime_ns < self._trusted_before else 0
+        if stat.S_ISREG(status.st_mode):
+            file = os.open(tree.path_of(pinned), _READ)
+            try:
+                new = Entry(attributes.read(file, status), status.st_mtime_ns, b"", stamp)
+                is_file = old is not None and attributes.type_and_size(old.attributes)[0] == stat.S_IFREG
+                yield from self._compare_file(path, file, status, old if is_file else None, new)
+            finally:
+                os.close(file)
+            return
+        target = os.readlink(b"", dir_fd=pinned) if stat.S_ISLNK(status.st_mode) else b""
+        new = Entry(attributes.read(tree.path_of(pinned), status, target), status.st_mtime_ns, b"", stamp)
+        self.index.put(path, new)
+        self.seen_bytes += status.st_blocks * 512
+        if old is None or old[:2] != new[:2]:
+            made.add(path)
+            yield Change(frames.PUT, path, new.modified, new.attributes)
+
+    def _compare_file(
+        self, path: str, file: int, status: os.stat_result, old: Entry | None, new: Entry
+    ) -> Iterator[Change]:
+        opening = Change(frames.CREATE if old is None else frames.PATCH, path, new.modified, new.attributes)
+        is_open = old is None or old[:2] != new[:2]
+        if is_open:
+            yield opening
+        hashes: Hashes = {}
+        for change in self._content(file, status, old, hashes):
+            if not is_open:
+                is_open = True
+                yield opening
+            yield change
+        self.index.put(path, Entry(new.attributes, new.modified, packed(hashes), new.stamp))
+        if is_open:
+            yield Change(frames.CLOSE)
+
+    def _content(self, file: int, status: os.stat_result, old: Entry | None, hashes: Hashes) -> Iterator[Change]:
+        """The blocks that differ from `old`; fills `hashes`."""
+        size = status.st_size
+        known, old_size = (unpacked(old.blocks), attributes.type_and_size(old.attributes)[1]) if old else ({}, 0)
+        has_holes = status.st_blocks * 512 < size or (size > BLOCK and _seek(file, 0, os.SEEK_HOLE, size) < size)
+        kind = frames.SPARSE_DATA if has_holes else frames.DATA
+        offset = 0
+        while offset < size:
+            if has_holes:
+                offset = _seek(file, offset, os.SEEK_DATA, size)
+                if offset >= size:
+                    break
+                offset -= offset % CHUNK
+            length = min(CHUNK, size - offset)
+            # It may have been truncated meanwhile.
+            data = os.pread(file, length, offset).ljust(length, b"\0")
+            now = hashes[offset // CHUNK] = self.index.hashes_of(data)
+            before = known.pop(offset // CHUNK, [])
+            # Zeros that have disk space at the source get it in the copy: a database counts on that.
+            new_from = len(now) if has_holes or offset + length <= old_size else max(0, old_size - offset) // BLOCK
+            if now != before:
+                for first, end in _differing(now, before, new_from):
+                    yield Change(kind, "", offset + first * BLOCK, data[first * BLOCK : end * BLOCK])
+            self.seen_bytes += length
+            offset += CHUNK
+        for number in known:
+            if number * CHUNK < size:
+                yield Change(frames.HOLE, "", number * CHUNK)
+
+
+def scan(root: Path, seed: int | None = None) -> Index:
+    """The index of a tree that nothing changes. Reads all of it. Raises TransferError, OSError."""
+    differ = Differ(root, Index(seed))
+    for _ in differ.changes(settle=False):
+        pass
+    return differ.index
+
+
+def _stamp(status: os.stat_result) -> int:
+    return hash((status.st_dev, status.st_ino, status.st_size, status.st_ctime_ns)) or 1
+
+
+def _pin(parent: int, name: str, listed: os.stat_result) -> tuple[int, os.stat_result] | None:
+    """None if the name is gone, or has become a file of another type."""
+    try:
+        pinned = tree.pin(parent, name)
+    except FileNotFoundError:
+        return None
+    status = os.fstat(pinned)
+    if stat.S_IFMT(status.st_mode) == stat.S_IFMT(listed.st_mode):
+        return pinned, status
+    os.close(pinned)
+    return None
+
+
+def _seek(file: int, offset: int, whence: int, size: int) -> int:
+    """On ext4 and btrfs this also waits for a write that is in progress, as reading does on XFS."""
+    try:
+        return os.lseek(file, offset, whence)
+    except OSError as error:
+        if error.errno == errno.ENXIO:
+            return size
+        raise
+
+
+def _differing(now: list[int], before: list[int], new_from: int) -> Iterator[tuple[int, int]]:
+    """Ranges of blocks whose hashes differ, or that are at `new_from` and beyond."""
+    before = before + [0] * (len(now) - len(before))
+    first = None
+    for at, one in enumerate(now):
+        if at >= new_from or one != before[at]:
+            first = at if first is None else first
+        elif first is not None:
+            yield first, at
+            first = None
+    if first is not None:
+        yield first, len(now)

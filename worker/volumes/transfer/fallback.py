@@ -1,0 +1,75 @@
+"""Keeps a copy's whole state while a move overwrites the copy with passes that are not whole. Blocks.
+
+`fallback/` in the copy's directory is a second `_data` with its own volume.json, made with reflinks where there are
+any. It exists only when it is complete. Each step can be repeated after a crash. All raise OSError, Unreadable.
+"""
+
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+from flota.worker.volumes.transfer import journal, system, tree
+from flota.worker.volumes.transfer.mirror import Mirror
+
+_FALLBACK, _UNFINISHED, _DISCARDED = "fallback", "fallback.part", "fallback.old"
+
+
+def exists(directory: Path) -> bool:
+    """Whether the copy in `directory` has one."""
+    return (directory / _FALLBACK).exists()
+
+
+def keep(directory: Path) -> None:
+    """Make the copy's state its fallback, if it is whole and there is none. Also raises TransferError."""
+    epoch, serial = journal.state(directory)
+    if exists(directory) or not serial:
+        return
+    discard(directory)
+    unfinished = directory / _UNFINISHED
+    try:
+        with closing(Mirror(directory / "_data", unfinished / "_data")) as mirror:
+            mirror.run(settle=False)
+            mirror.finish()
+        journal.record(unfinished, epoch, serial)
+        with tree.opened(unfinished) as descriptor:
+            system.sync_file_system(descriptor)
+        _rename(unfinished, directory / _FALLBACK)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+
+
+def restore(directory: Path) -> None:
+    """Make the fallback the copy's state again, if there is one."""
+    fallback = directory / _FALLBACK
+    if (fallback / "_data").exists():
+        journal.record(directory, journal.state(directory)[0], 0)
+        if (directory / "_data").exists():
+            _rename(directory / "_data", fallback / "overwritten")
+        _rename(fallback / "_data", directory / "_data")
+    if fallback.exists():
+        journal.record(directory, *journal.state(fallback))
+    discard(directory)
+
+
+def finish_restoring(directory: Path) -> None:
+    """Finish a `restore` that was interrupted, before anything is written to the copy."""
+    if (directory / _FALLBACK / "overwritten").exists():
+        restore(directory)
+
+
+def discard(directory: Path) -> None:
+    """Delete the fallback, and what a crash has left of one."""
+    for name in (_UNFINISHED, _DISCARDED):
+        if (directory / name).exists():
+            shutil.rmtree(directory / name)
+    if exists(directory):
+        _rename(directory / _FALLBACK, directory / _DISCARDED)
+        shutil.rmtree(directory / _DISCARDED)
+
+
+def _rename(old: Path, new: Path) -> None:
+    old.rename(new)
+    for parent in {old.parent, new.parent}:
+        with tree.opened(parent) as descriptor:
+            os.fsync(descriptor)

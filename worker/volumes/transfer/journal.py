@@ -1,0 +1,104 @@
+"""Puts passes into a copy's directory, and records in its volume.json which state that has.
+
+Serial 0 says that the copy has no whole state. A staged pass keeps one at all times: it is written to `journal`,
+synced, and only then applied; after a crash it is applied again. A held pass waits in `held-SERIAL` until it is known
+whether the other volumes of its round have arrived too.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+from flota.base.stored import json_text, read_json
+from flota.worker.images.files import write_durably
+from flota.worker.volumes.transfer import frames, tree
+from flota.worker.volumes.transfer.applier import Applier
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.index import Index
+from flota.worker.volumes.transfer.tree import TransferError
+
+JOURNAL = "journal"
+
+
+def state(directory: Path) -> tuple[int, int]:
+    """Epoch and serial. Raises Unreadable."""
+    document = read_json(directory / "volume.json") or {}
+    return document.get("epoch", 0), document.get("serial", 0)
+
+
+def record(directory: Path, epoch: int, serial: int) -> None:
+    """Raises Unreadable, OSError."""
+    if state(directory) != (epoch, serial):
+        path = directory / "volume.json"
+        write_durably(path, json_text({"epoch": epoch, "serial": serial}, before=read_json(path)))
+
+
+def apply(applier: Applier, changes: Iterable[Change]) -> Change:
+    """Apply and sync the changes of a pass; returns its END."""
+    for change in changes:
+        if change.kind == frames.END:
+            applier.sync()
+            return change
+        applier.apply(change)
+    raise TransferError("a pass has no end")
+
+
+def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = False) -> Change:
+    """Write a pass into the journal; returns its END."""
+    unfinished = directory / f"{JOURNAL}.part"
+    try:
+        with unfinished.open("wb") as file:
+            file.write(frames.header(Change(frames.BEGIN, "", epoch)))
+            for change in changes:
+                file.write(frames.header(change))
+                file.write(change.data)
+            file.flush()
+            os.fsync(file.fileno())
+        unfinished.rename(directory / (f"held-{change.number}" if held else JOURNAL))
+    finally:
+        unfinished.unlink(missing_ok=True)
+    _sync(directory)
+    return change
+
+
+def release(directory: Path, serial: int) -> bool:
+    """Make the held pass the journal if it has this serial, and else drop it. Whether there is a journal then."""
+    for held in directory.glob("held-*"):
+        if held.name == f"held-{serial}":
+            held.rename(directory / JOURNAL)
+        else:
+            held.unlink()
+        _sync(directory)
+    return (directory / JOURNAL).exists()
+
+
+def staged(directory: Path) -> Iterator[Change]:
+    """The journal's BEGIN, and then its changes without end."""
+    with (directory / JOURNAL).open("rb") as file:
+        while True:
+            yield frames.read(file)
+
+
+def discard(directory: Path) -> None:
+    """Durably: a journal that came back would be applied over later passes."""
+    (directory / JOURNAL).unlink()
+    _sync(directory)
+
+
+def replay(directory: Path) -> None:
+    """Finish a staged pass that was interrupted, if there is one."""
+    (directory / f"{JOURNAL}.part").unlink(missing_ok=True)
+    if not (directory / JOURNAL).exists():
+        return
+    changes = staged(directory)
+    epoch = next(changes).number
+    with closing(Applier(directory / "_data", Index())) as applier:
+        end = apply(applier, changes)
+    record(directory, epoch, end.number)
+    discard(directory)
+
+
+def _sync(directory: Path) -> None:
+    with tree.opened(directory) as descriptor:
+        os.fsync(descriptor)

@@ -1,0 +1,194 @@
+"""The helper process that receives a tree into a copy: it accepts one sender, tells what it has, and applies passes."""
+
+import errno
+import hmac
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from flota.v1.volume_moves import MOVE_SERIALS
+from flota.worker.volumes.transfer import fallback, frames, helper, journal, system
+from flota.worker.volumes.transfer.applier import Applier
+from flota.worker.volumes.transfer.connection import Connection
+from flota.worker.volumes.transfer.differ import scan
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.helper import Order
+from flota.worker.volumes.transfer.index import Index
+from flota.worker.volumes.transfer.tree import TransferError
+
+# A port is open only until its sender has connected.
+PORTS = range(7954, 7962)
+# Seconds to wait for the first port, for any, and for the sender.
+_FIRST_PORT_LIMIT, _PORT_LIMIT, _SENDER_LIMIT = 3.0, 20.0, 60.0
+_ROOM_CHECK_EVERY = 8 << 20
+# What a new file takes at least.
+_FILE_BYTES = 4096
+
+
+def main(next_order: Callable[[], Order]) -> None:
+    """An order without a sender only gives the copy its last whole state."""
+    order = next_order()
+    directory = Path(order["directory"])
+    if order["sender_id"]:
+        with _listen(order["host"]) as listener:
+            helper.say(port=listener.getsockname()[1])
+            connection = _accept(listener, order)
+        try:
+            _receive(connection, directory, order)
+        except helper.FAILURES as error:
+            helper.say(error=helper.words(error))
+            _refuse(connection, helper.words(error))
+    else:
+        recover(directory)
+        helper.say(done=True)
+
+
+def recover(directory: Path) -> None:
+    """Finish a staged pass that was interrupted, or take back the passes of a move."""
+    journal.replay(directory)
+    fallback.restore(directory)
+
+
+def _listen(host: str) -> socket.socket:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    began = time.monotonic()
+    while (waited := time.monotonic() - began) < _PORT_LIMIT:
+        # The first one is soon free again, and may be the only one that a firewall lets through.
+        for port in PORTS if waited > _FIRST_PORT_LIMIT else PORTS[:1]:
+            try:
+                return socket.create_server((host, port), family=family)
+            except OSError as error:
+                if error.errno == errno.EADDRNOTAVAIL and host:
+                    # Behind a 1:1 NAT no interface has the address.
+                    host = ""
+                elif error.errno != errno.EADDRINUSE:
+                    raise
+        time.sleep(0.2)
+    raise TransferError(f"TCP ports {PORTS[0]} to {PORTS[-1]} are in use")
+
+
+def _accept(listener: socket.socket, order: Order) -> Connection:
+    """Strangers are turned away, and the wait goes on."""
+    deadline, last = time.monotonic() + _SENDER_LIMIT, ""
+    while (left := deadline - time.monotonic()) > 0:
+        listener.settimeout(left)
+        connection = None
+        try:
+            connection = Connection(listener.accept()[0], Path(order["identity"]), order["sender_id"], accepts=True)
+            hello = connection.read()
+            if hello.kind != frames.HELLO or not hmac.compare_digest(hello.data, order["token"].encode()):
+                raise TransferError("wrong token")
+            if hello.number != frames.VERSION:
+                raise TransferError(f"the sender speaks version {hello.number}, this node {frames.VERSION}")
+            connection.wait_without_limit()
+            return connection
+        except helper.FAILURES as error:
+            last = last if isinstance(error, TimeoutError) else f" (turned away: {helper.words(error)})"
+            if connection is not None:
+                connection.close()
+    raise TransferError(f"the sender did not connect to TCP {listener.getsockname()[1]}{last}")
+
+
+def _refuse(connection: Connection, why: str) -> None:
+    with suppress(OSError):
+        connection.write(Change(frames.FAILED, data=why.encode(errors="replace")))
+        connection.flush()
+
+
+class Passes:
+    """Stores the passes of one sender in a copy. `whole`, `held` and `recorded`: see ReceiveVolumeRequest."""
+
+    def __init__(self, directory: Path, epoch: int, whole: bool, held: bool, recorded: bool) -> None:
+        if whole:
+            recover(directory)
+        else:
+            journal.replay(directory)
+            fallback.finish_restoring(directory)
+            (fallback.keep if recorded else fallback.discard)(directory)
+        self.applier = Applier(directory / "_data", scan(directory / "_data"))
+        self._directory, self._epoch, self._whole, self._held = directory, epoch, whole, held
+        self._held_serial = 0
+
+    def store(self, begin: Change, changes: Iterator[Change]) -> Change:
+        """One pass, durably. Returns its END."""
+        directory, epoch = self._directory, self._epoch
+        if begin != Change(frames.BEGIN, "", epoch):
+            raise TransferError(f"a pass of epoch {begin.number} was refused: the home's is {epoch}")
+        if self._held_serial and journal.release(directory, self._held_serial):
+            _apply_pass(self.applier, directory, epoch, None)
+        had = journal.state(directory)
+        if not self._whole or not had[1]:
+            journal.record(directory, epoch, 0)
+            return _apply_pass(self.applier, directory, epoch, changes)
+        end = journal.stage(directory, epoch, _in_order(changes, had, epoch), self._held)
+        self._held_serial = end.number if self._held else 0
+        return end if self._held else _apply_pass(self.applier, directory, epoch, None)
+
+
+def _receive(connection: Connection, directory: Path, order: Order) -> None:
+    passes = Passes(directory, order["epoch"], order["whole"], order["held"], order["recorded"])
+    _tell(connection, passes.applier.index)
+    while True:
+        try:
+            begin = connection.read()
+        except EOFError:
+            return
+        end = passes.store(begin, _changes(connection, directory))
+        helper.say(epoch=order["epoch"], serial=end.number)
+        connection.write(Change(frames.DONE, data=end.data))
+        connection.flush()
+
+
+def _tell(connection: Connection, index: Index) -> None:
+    connection.write(Change(frames.SEED, "", index.seed))
+    for path, entry in index.entries.items():
+        for at in range(0, len(entry.blocks), frames.LARGEST_DATA):
+            connection.write(Change(frames.BLOCKS, data=entry.blocks[at : at + frames.LARGEST_DATA]))
+        connection.write(Change(frames.ENTRY, path, entry.modified, entry.attributes))
+    connection.write(Change(frames.DONE))
+    connection.flush()
+
+
+def _changes(connection: Connection, directory: Path) -> Iterator[Change]:
+    """Those of one pass, with its END. It fails before the disk is full, which other tasks need too."""
+    unchecked = 0
+    while (change := connection.read()).kind != frames.END:
+        unchecked += len(change.data) + _FILE_BYTES
+        if unchecked >= _ROOM_CHECK_EVERY:
+            unchecked = 0
+            if not all(system.room(directory)):
+                raise TransferError("the disk is nearly full")
+        yield change
+    yield change
+
+
+def _in_order(changes: Iterator[Change], had: tuple[int, int], epoch: int) -> Iterator[Change]:
+    for change in changes:
+        if change.kind == frames.END and (epoch, change.number) <= had and (epoch < had[0] or had[1] < MOVE_SERIALS):
+            raise TransferError(f"state {epoch}.{change.number} was refused: the copy has {had[0]}.{had[1]}")
+        yield change
+
+
+def _apply_pass(applier: Applier, directory: Path, epoch: int, changes: Iterator[Change] | None) -> Change:
+    """Those changes, or else the journal's. Returns the END, whose digest the copy then has."""
+    is_staged = changes is None
+    if changes is None:
+        changes = journal.staged(directory)
+        next(changes)
+    end = journal.apply(applier, changes)
+    is_same = end.data == applier.index.digest.to_bytes(16)
+    if is_staged and not is_same:
+        journal.record(directory, epoch, 0)
+        journal.discard(directory)
+    if not is_same:
+        raise TransferError("the copy differs from the volume after a pass")
+    journal.record(directory, epoch, end.number)
+    if is_staged:
+        journal.discard(directory)
+    return end
+
+
+if __name__ == "__main__":
+    helper.run(main)

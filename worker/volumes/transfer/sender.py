@@ -1,0 +1,100 @@
+"""The helper process that sends a tree: it learns what the receiver has, and makes a pass for each order."""
+
+import socket
+import ssl
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from flota.worker.volumes.transfer import frames, helper
+from flota.worker.volumes.transfer.connection import HANDSHAKE_LIMIT, Connection
+from flota.worker.volumes.transfer.differ import Differ
+from flota.worker.volumes.transfer.frames import Change
+from flota.worker.volumes.transfer.helper import Order
+from flota.worker.volumes.transfer.index import Entry, Index
+from flota.worker.volumes.transfer.tree import TransferError
+
+_REPORT_EVERY = 0.2
+
+
+def main(next_order: Callable[[], Order]) -> None:
+    """The first order says where from and where to."""
+    order = next_order()
+    connection = _connect(order)
+    differ = Differ(Path(order["source"]), _receivers_index(connection))
+    connection.bytes_per_second = order["bytes_per_second"]
+    while True:
+        _reported_pass(connection, differ, next_order())
+
+
+def _connect(order: Order) -> Connection:
+    try:
+        plain = socket.create_connection((order["host"], order["port"]), HANDSHAKE_LIMIT)
+        connection = Connection(plain, Path(order["identity"]), order["node_id"], accepts=False)
+    except OSError as error:
+        raise TransferError(f"no connection to {order['host']}, TCP {order['port']}: {helper.words(error)}") from None
+    connection.write(Change(frames.HELLO, "", frames.VERSION, order["token"].encode()))
+    connection.flush()
+    connection.wait_without_limit()
+    return connection
+
+
+def _receivers_index(connection: Connection) -> Index:
+    index = Index(_answer(connection).number)
+    blocks: list[bytes] = []
+    while (frame := _answer(connection)).kind != frames.DONE:
+        if frame.kind == frames.BLOCKS:
+            blocks.append(frame.data)
+        else:
+            index.put(frame.path, Entry(frame.data, frame.number, b"".join(blocks)))
+            blocks.clear()
+    return index
+
+
+def _answer(connection: Connection) -> Change:
+    frame = connection.read()
+    if frame.kind == frames.FAILED:
+        raise TransferError(f"the receiver says: {frame.data[:500].decode(errors='replace')}")
+    return frame
+
+
+def _reported_pass(connection: Connection, differ: Differ, order: Order) -> None:
+    sent_before, over = connection.sent_bytes, threading.Event()
+    differ.seen_bytes = differ.seen_files = 0
+
+    def counts() -> dict[str, int]:
+        sent = connection.sent_bytes - sent_before
+        return {"seen_bytes": differ.seen_bytes, "seen_files": differ.seen_files, "sent_bytes": sent}
+
+    def report() -> None:
+        told = None
+        while not over.wait(_REPORT_EVERY):
+            # Silence tells the worker that the pass is stuck.
+            if told != (told := counts()):
+                helper.say(**told)
+
+    reporter = threading.Thread(target=report, daemon=True)
+    reporter.start()
+    try:
+        _pass(connection, differ, order)
+    finally:
+        over.set()
+        reporter.join()
+    helper.say(**counts(), done=True)
+
+
+def _pass(connection: Connection, differ: Differ, order: Order) -> None:
+    # A receiver that gives up says why before it closes the connection.
+    with suppress(ConnectionError, ssl.SSLError):
+        connection.write(Change(frames.BEGIN, "", order["epoch"]))
+        for change in differ.changes(order["settle"]):
+            connection.write(change)
+        connection.write(Change(frames.END, "", order["serial"], differ.index.digest.to_bytes(16)))
+        connection.flush()
+    if _answer(connection) != Change(frames.DONE, "", 0, differ.index.digest.to_bytes(16)):
+        raise TransferError("the receiver did not confirm the tree's digest")
+
+
+if __name__ == "__main__":
+    helper.run(main)

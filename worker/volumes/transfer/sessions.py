@@ -1,0 +1,143 @@
+"""The worker's side of transfers: each end is a helper process, which lives as long as the block that opened it."""
+
+import json
+import secrets
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from flota.base.background import to_the_end
+from flota.rpc.auth.identity import Identity
+from flota.rpc.errors import Unavailable
+from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, ReceiveVolumeRequest, TransferPeer
+from flota.worker.runtime import processes
+
+# Seconds for a killed helper to leave a system call, such as the sync of a busy disk.
+_END_LIMIT = 600.0
+
+
+class Helper:
+    """A helper process, which is started here and must be closed. Raises OSError."""
+
+    def __init__(self, module: str) -> None:
+        command = (sys.executable, "-P", "-X", "utf8", "-m", module)
+        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._input, self._output = self._process.stdin, self._process.stdout
+        self._unread = b""
+
+    def order(self, **fields: object) -> None:
+        """A helper that has ended says why in `answer`."""
+        with suppress(BrokenPipeError):
+            self._input.write(json.dumps(fields).encode() + b"\n")
+
+    async def answer(self) -> dict[str, Any]:
+        """Its next line; empty when it has ended in order. Raises Unavailable."""
+        while b"\n" not in self._unread:
+            await processes.readable(self._output.fileno())
+            if not (more := self._output.read(1 << 16)):
+                await self._ended()
+                if self._process.returncode:
+                    raise Unavailable(f"the transfer's process was ended (status {self._process.returncode})")
+                return {}
+            self._unread += more
+        line, _, self._unread = self._unread.partition(b"\n")
+        said: dict[str, Any] = json.loads(line)
+        if "error" in said:
+            raise Unavailable(said["error"])
+        return said
+
+    def kill(self) -> None:
+        """`answer` then fails."""
+        self._process.kill()
+
+    async def close(self) -> None:
+        """Returns when it writes no more."""
+        self.kill()
+        self._input.close()
+        self._output.close()
+        await self._ended()
+
+    async def _ended(self) -> None:
+        if self._process.poll() is None:
+            await processes.finished(self._process, _END_LIMIT)
+
+
+@asynccontextmanager
+async def _helper(module: str, **first_order: object) -> AsyncIterator[Helper]:
+    helper = Helper(f"flota.worker.volumes.transfer.{module}")
+    try:
+        helper.order(**first_order)
+        yield helper
+    finally:
+        await to_the_end(helper.close())
+
+
+class Sender:
+    """The sending end. After an error it is of no further use."""
+
+    def __init__(self, helper: Helper) -> None:
+        self._helper = helper
+
+    async def send_pass(self, epoch: int, serial: int, *, settle: bool) -> AsyncIterator[PassProgress]:
+        """Bring the copy to the source's state. Serial 0: the source is changing, and the result is no whole state.
+
+        `settle`: see Differ.changes. Raises Unavailable.
+        """
+        self._helper.order(epoch=epoch, serial=serial, settle=settle)
+        while said := await self._helper.answer():
+            yield PassProgress(**said)
+            if said.get("done"):
+                return
+        raise Unavailable("the transfer has ended")
+
+
+@asynccontextmanager
+async def sending(
+    identity: Identity, source: Path, peer: TransferPeer, bytes_per_second: int = 0
+) -> AsyncIterator[Sender]:
+    """Connect to a receiver. Both ends keep their indexes until the block ends. Raises OSError."""
+    async with _helper(
+        "sender", identity=str(identity.directory), source=str(source), bytes_per_second=bytes_per_second,
+        node_id=peer.node_id, host=peer.host, port=peer.port, token=peer.token,
+    ) as helper:  # fmt: skip
+        yield Sender(helper)
+
+
+class Receiver:
+    """The receiving end."""
+
+    def __init__(self, helper: Helper, peer: TransferPeer) -> None:
+        self.helper = helper
+        self._peer = peer
+
+    async def messages(self) -> AsyncIterator[ReceiveVolumeMessage]:
+        """Where it listens, and then each state that it has stored, until the sender leaves. Raises Unavailable."""
+        while said := await self.helper.answer():
+            if "port" in said:
+                self._peer.port = said["port"]
+            yield ReceiveVolumeMessage(peer=self._peer) if "port" in said else ReceiveVolumeMessage(**said)
+
+
+@asynccontextmanager
+async def receiving(
+    identity: Identity, host: str, directory: Path, request: ReceiveVolumeRequest
+) -> AsyncIterator[Receiver]:
+    """Wait at `host` for the request's sender. `directory` has the copy's volume.json and _data. Raises OSError."""
+    peer = TransferPeer(node_id=identity.node_id, host=host, token=secrets.token_hex(16))
+    async with _helper(
+        "receiver", identity=str(identity.directory), directory=str(directory), host=host, token=peer.token,
+        sender_id=request.sender_node_id, epoch=request.epoch, whole=request.whole, held=request.held,
+        recorded=bool(request.recorded_serial),
+    ) as helper:  # fmt: skip
+        yield Receiver(helper, peer)
+
+
+async def replay(directory: Path) -> None:
+    """Give a copy its last whole state, after an interrupted pass or a failed move. Raises Unavailable, OSError."""
+    async with _helper("receiver", directory=str(directory), sender_id="") as helper:
+        await helper.answer()
