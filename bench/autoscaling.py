@@ -23,7 +23,7 @@ _TARGET, _STEP = 10, 10
 _ENOUGH = 9
 _CACHE = Path(__file__).parents[1] / ".cache/haproxy"
 _PROGRAM = ("busybox:latest", "sh", "-c", "echo $TASK >/task && exec busybox httpd -f -p 8080 -h /")
-_CALM, _PATIENCE = 8.0, 60.0
+_CALM, _TIMEOUT = 8.0, 60.0
 
 
 def answers(lab: Lab, host: str, rate: float, seconds: float) -> Iterator[bytes]:
@@ -31,7 +31,7 @@ def answers(lab: Lab, host: str, rate: float, seconds: float) -> Iterator[bytes]
     began, nodes = time.monotonic(), itertools.cycle(lab.nodes.values())
     for number in range(round(rate * seconds)):
         time.sleep(max(0.0, began + number / rate - time.monotonic()))
-        connection = http.client.HTTPConnection(next(nodes).address, timeout=_PATIENCE)
+        connection = http.client.HTTPConnection(next(nodes).address, timeout=_TIMEOUT)
         connection.request("GET", "/task", headers={"Host": host})
         answer = connection.getresponse()
         task = answer.read()
@@ -49,13 +49,13 @@ def one_round(lab: Lab, name: str, calm: float) -> float:
     if len(tasks) != 1:
         raise RuntimeError(f"{len(tasks)} replicas answered before the step")
     began = time.monotonic()
-    for task in answers(lab, host, _TARGET * _STEP, _PATIENCE):
+    for task in answers(lab, host, _TARGET * _STEP, _TIMEOUT):
         tasks.add(task)
         if len(tasks) >= _ENOUGH:
             took = time.monotonic() - began
             flota("service", "rm", name)
             return took
-    raise RuntimeError(f"only {len(tasks)} replicas answered within {_PATIENCE:.0f} s")
+    raise RuntimeError(f"only {len(tasks)} replicas answered within {_TIMEOUT:.0f} s")
 
 
 def main() -> None:

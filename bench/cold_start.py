@@ -19,13 +19,13 @@ ROUNDS = 9
 GOAL = 0.3
 _CACHE = Path(__file__).parents[1] / ".cache/haproxy"
 _PROGRAM = ("busybox:latest", "busybox", "httpd", "-f", "-p", "8080", "-h", "/etc")
-_PATIENCE = 60.0
+_TIMEOUT = 60.0
 
 
 def first_answer(address: str) -> float:
     """Seconds until a client of the node has the response. Raises RuntimeError for another answer."""
     began = time.monotonic()
-    connection = http.client.HTTPConnection(address, timeout=_PATIENCE)
+    connection = http.client.HTTPConnection(address, timeout=_TIMEOUT)
     connection.request("GET", "/hostname", headers={"Host": HOST})
     answer = connection.getresponse()
     answer.read()
@@ -37,7 +37,7 @@ def first_answer(address: str) -> float:
 
 def until_asleep(lab: Lab) -> None:
     """Wait until no task runs. Raises RuntimeError."""
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _TIMEOUT
     while True:
         said = lab.nodes["m1"].flota("service", "ps", "web", "--format", "{{.DesiredState}} {{.CurrentState}}")
         if said and all(line.startswith("Shutdown Shutdown") for line in said.splitlines()):

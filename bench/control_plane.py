@@ -393,11 +393,11 @@ def drawn(result: dict[str, object]) -> str:
     """The curve as SVG: the manager's processor time for each task over the number of tasks."""
     steps: list[Row] = result["steps"]  # type: ignore[assignment]
     width, height, left, bottom = 640, 320, 60, 50
-    most_x = max(step["tasks"] for step in steps)
-    most_y = max(step["ms_each"] for step in steps) * 1.25
+    max_x = max(step["tasks"] for step in steps)
+    max_y = max(step["ms_each"] for step in steps) * 1.25
 
     def at(x: float, y: float) -> tuple[float, float]:
-        return left + x / most_x * (width - left - 20), height - bottom - y / most_y * (height - bottom - 40)
+        return left + x / max_x * (width - left - 20), height - bottom - y / max_y * (height - bottom - 40)
 
     points = [at(step["tasks"], step["ms_each"]) for step in steps]
     lines = [
@@ -405,7 +405,7 @@ def drawn(result: dict[str, object]) -> str:
         'font-size="12">',
         f'<rect width="{width}" height="{height}" fill="white"/>',
         f'<text x="{left}" y="20">manager CPU for each task, ms ({result["agents"]} agents over gRPC, '
-        f"{most_x:,.0f} tasks in {result['total_s']} s)</text>",
+        f"{max_x:,.0f} tasks in {result['total_s']} s)</text>",
         f'<path d="M{left},40 V{height - bottom} H{width - 20}" stroke="black" fill="none"/>',
         f'<polyline points="{" ".join(f"{x:.0f},{y:.0f}" for x, y in points)}" stroke="#1f77b4" stroke-width="2" '
         'fill="none"/>',

@@ -14,7 +14,7 @@ from flota.dashboard import overview
 from flota.dashboard.cluster import Tables
 from flota.dashboard.pages import environment, parts_of
 from flota.dashboard.rights import Rights
-from flota.dashboard.view_models import Pictures, summarize
+from flota.dashboard.view_models import Views, summarize
 from flota.v1.enums import settle_enums
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, TaskState
@@ -54,13 +54,13 @@ def main() -> None:
     parser.add_argument("--tasks", type=int, default=20000)
     flags = parser.parse_args()
     settle_enums()
-    tables, pictures = cluster(flags.nodes, flags.tasks), Pictures()
+    tables, views = cluster(flags.nodes, flags.tasks), Views()
     template = environment().get_template("overview.html")
 
     def page() -> tuple[float, str]:
         begun = time.perf_counter()
-        services = pictures.services(tables)
-        nodes = pictures.nodes(tables)
+        services = views.services(tables)
+        nodes = views.nodes(tables)
         text = template.render(
             summary=summarize(services, nodes), services=services, nodes=nodes, waiting=[], events=[], charts=[],
             small=overview.is_small(nodes), bars=overview.bars, far=False, path="/", csrf="", theme="", trouble="",

@@ -16,7 +16,7 @@ import docker
 from docker.errors import DockerException
 
 from bench.processor import used_seconds
-from bench.workload import COMMAND, IMAGE, IMPATIENCE, Running, until
+from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, Running, until
 from flota.lab import Lab, LabNode, layout
 
 _NAME = f"d{os.getpid()}"
@@ -38,7 +38,7 @@ class DockerNode:
         self.name, self.address = node.name, node.address
         self.api = self._client(20)
         # Timeout for a manager that itself waits for a dead leader.
-        self.impatient = self._client(IMPATIENCE)
+        self.impatient = self._client(CALL_TIMEOUT)
 
     def _client(self, timeout: int) -> Any:
         socket = f"unix://{self.node.run_directory}/docker.sock"

@@ -50,7 +50,7 @@ from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
-from flota.worker.agent.managers import Patience
+from flota.worker.agent.managers import Timeouts
 
 if TYPE_CHECKING:
     from flota.v1.control_pb2_grpc import ControlAsyncStub
@@ -60,8 +60,8 @@ _MANAGERS = 3
 _PRIORITY = -15
 # Agents that join, or open their sessions, at the same time.
 _AT_ONCE = 50
-# Seconds for a connection, a session, between two attempts at one, and between looks at the tasks.
-_CONNECTING, _OPENING, _PAUSE, _LOOK = 0.5, 5.0, 0.3, 1.0
+# Seconds for a connection, a session, between two attempts at one, and between checks of the tasks.
+_CONNECTING, _OPENING, _PAUSE, _POLL_INTERVAL = 0.5, 5.0, 0.3, 1.0
 _LIMIT = 600.0
 _LOST = (grpc.RpcError, FlotaError, TimeoutError, asyncio.InvalidStateError)
 
@@ -72,7 +72,7 @@ class Roaming(Agent):
     def __init__(self, node_id: str, name: str, managers: Sequence[grpc.aio.Channel], rng: Random) -> None:
         super().__init__(node_id, None, name)
         self.id = ""
-        self._patience = Patience()
+        self._timeout = Timeouts()
         self._managers = list(managers)
         self._rng = rng
         rng.shuffle(self._managers)
@@ -87,7 +87,7 @@ class Roaming(Agent):
                     await manager.channel_ready()
                 async with asyncio.timeout(_OPENING), turn if not self.id else nullcontext():
                     await self.open(self.id)
-                self._patience.opened(self.id)
+                self._timeout.opened(self.id)
                 opened()
                 async with TaskGroup() as group:
                     group.create_task(self._until_unanswered())
@@ -116,10 +116,10 @@ class Roaming(Agent):
     async def _beat(self) -> None:
         while True:
             try:
-                async with asyncio.timeout(self._patience.seconds):
+                async with asyncio.timeout(self._timeout.seconds):
                     period = await self.beat()
             except TimeoutError:
-                self._patience.timed_out()
+                self._timeout.timed_out()
                 raise
             await asyncio.sleep(period * self._rng.uniform(0.8, 0.9))
 
@@ -236,7 +236,7 @@ async def measure(lab: Lab, agents: int, burst: int) -> dict[str, float]:
                     lab.kill(first.name)
                     await until_answered(control)
                     rows["answer_s"] = time.monotonic() - began - rows["killed_s"]
-                await asyncio.sleep(_LOOK)
+                await asyncio.sleep(_POLL_INTERVAL)
             rows |= {"total_s": time.monotonic() - began, "terms": terms(lab) - before, "lost": await lost(control)}
         return rows
     finally:

@@ -11,7 +11,7 @@ from google.protobuf.duration_pb2 import Duration
 
 from bench.memory import together_mib
 from bench.processor import used_seconds
-from bench.workload import COMMAND, IMAGE, IMPATIENCE, Running
+from bench.workload import CALL_TIMEOUT, COMMAND, IMAGE, Running
 from flota.lab import Lab, busybox
 from flota.manager.clock import seconds
 from flota.v1.control_pb2 import (
@@ -93,7 +93,7 @@ class FlotaSwarm:
             update=UpdateConfig(parallelism=parallelism, delay=Duration(), monitor=Duration()),
         )
         request = CreateServiceRequest(spec=spec)
-        answer = self._control(via).CreateService(request, timeout=IMPATIENCE if via else _LIMIT)
+        answer = self._control(via).CreateService(request, timeout=CALL_TIMEOUT if via else _LIMIT)
         self._services[name] = answer.service.id
 
     def scale(self, name: str, replicas: int) -> None:
@@ -139,7 +139,7 @@ class FlotaSwarm:
 
     def answers(self, via: int) -> bool:
         try:
-            return bool(self._control(via).ListNodes(ListNodesRequest(), timeout=IMPATIENCE).nodes)
+            return bool(self._control(via).ListNodes(ListNodesRequest(), timeout=CALL_TIMEOUT).nodes)
         except grpc.RpcError:
             return False
 

@@ -21,11 +21,11 @@ PANELS: dict[str, Callable[[dict[str, Any]], float]] = {
 
 def panel(title: str, points: list[tuple[int, float]]) -> list[str]:
     """One curve, from 0 up."""
-    most_x, most_y = max(x for x, _ in points), max(y for _, y in points)
+    max_x, max_y = max(x for x, _ in points), max(y for _, y in points)
     bottom = HEIGHT - BOTTOM
 
     def at(x: float, y: float) -> tuple[float, float]:
-        return LEFT + x / most_x * (WIDTH - LEFT - RIGHT), bottom - y / most_y * (bottom - TOP)
+        return LEFT + x / max_x * (WIDTH - LEFT - RIGHT), bottom - y / max_y * (bottom - TOP)
 
     line = " ".join("{:.0f},{:.0f}".format(*at(*point)) for point in points)
     drawn = [
@@ -37,7 +37,7 @@ def panel(title: str, points: list[tuple[int, float]]) -> list[str]:
         x, y = at(count, value)
         drawn.append(f'<circle cx="{x:.0f}" cy="{y:.0f}" r="3" fill="#1f77b4"/>')
         drawn.append(f'<text x="{x:.0f}" y="{y - 8:.0f}" text-anchor="middle">{value:.3g}</text>')
-        if count * 3 > most_x:
+        if count * 3 > max_x:
             drawn.append(f'<text x="{x:.0f}" y="{bottom + 16}" text-anchor="middle">{count:,}</text>')
     return [*drawn, f'<text x="{WIDTH / 2}" y="{HEIGHT - 6}" text-anchor="middle">nodes</text>']
 

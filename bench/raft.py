@@ -116,15 +116,15 @@ async def leader_of(managers: Sequence[BenchProcess]) -> BenchProcess:
         await asyncio.sleep(0.01)
 
 
-async def create(manager: ManagerProcess, name: str, patience: float = 10.0) -> None:
+async def create(manager: ManagerProcess, name: str, timeout_seconds: float = 10.0) -> None:
     """A small write through the API, retried until it succeeds."""
     spec = ConfigSpec(data=b"x" * 64)
     spec.annotations.name = name
     async with manager.control() as control:
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout_seconds
         while True:
             try:
-                await control.CreateConfig(CreateConfigRequest(spec=spec), timeout=patience)
+                await control.CreateConfig(CreateConfigRequest(spec=spec), timeout=timeout_seconds)
                 return
             except grpc.aio.AioRpcError as error:
                 taken = error.code() == grpc.StatusCode.ALREADY_EXISTS
@@ -193,7 +193,7 @@ async def restart(directory: Path, rounds: int) -> dict[str, float]:
             begun = time.perf_counter()
             said = await manager.start(manager.config())
             assert said == "ready", said
-            await create(manager, f"after{len(taken)}", patience=60)
+            await create(manager, f"after{len(taken)}", timeout_seconds=60)
             taken.append(time.perf_counter() - begun)
             status = await manager.ask("status")
             assert status["tasks"] == raft_store.TASKS_IN_LOG, status

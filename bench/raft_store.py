@@ -107,21 +107,21 @@ async def snapshot_pause(store: Store) -> float:
     longest = 0.0
     last = time.perf_counter()
 
-    async def look() -> None:
+    async def poll() -> None:
         nonlocal longest, last
         while True:
             await asyncio.sleep(0.001)
             now = time.perf_counter()
             longest, last = max(longest, now - last - 0.001), now
 
-    looking = asyncio.create_task(look())
+    polling = asyncio.create_task(poll())
     await asyncio.sleep(0.05)
     longest = 0.0
     write = store.snapshot()
     await asyncio.to_thread(lambda: deque(write(), maxlen=0))
     await asyncio.sleep(0.02)
-    looking.cancel()
-    await asyncio.gather(looking, return_exceptions=True)
+    polling.cancel()
+    await asyncio.gather(polling, return_exceptions=True)
     return longest
 
 

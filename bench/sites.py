@@ -24,7 +24,7 @@ from tests.cluster.swarm import Swarm
 
 ROUNDS = 5
 SECONDS = 2
-_PATIENCE = 60
+_TIMEOUT = 60
 _SINK = """
 import socket
 server = socket.create_server(("", 9000)); print("ready", flush=True)
@@ -98,7 +98,7 @@ def until_all_answer(ways: list[Way]) -> float:
     """Seconds until a ping has been answered on each of them."""
     begin = time.monotonic()
     while ways:
-        assert time.monotonic() - begin < _PATIENCE, f"no answer: {', '.join(way.name for way in ways)}"
+        assert time.monotonic() - begin < _TIMEOUT, f"no answer: {', '.join(way.name for way in ways)}"
         commands = ([*enter(way.client), "busybox", "ping", "-c", "1", "-W", "1", way.address] for way in ways)
         pings = [subprocess.Popen(command, stdout=subprocess.DEVNULL) for command in commands]
         ways = [way for way, ping in zip(ways, pings, strict=True) if ping.wait()]

@@ -32,7 +32,7 @@ _ADDRESS = re.compile(r"\d+(?:\.\d+){3}")
 _PAUSE = 0.002
 
 
-def look_dns() -> set[str]:
+def check_dns() -> set[str]:
     """The addresses of tasks.web from the task's DNS server."""
     from dnslib import DNSRecord
 
@@ -40,7 +40,7 @@ def look_dns() -> set[str]:
     return {str(record.rdata) for record in answer.rr}
 
 
-def look_nft(table: str) -> set[str]:
+def check_nft(table: str) -> set[str]:
     """The target addresses in an nftables table of this namespace."""
     from flota.overlay.kernel import libnftables
 
@@ -48,10 +48,10 @@ def look_nft(table: str) -> set[str]:
     return {address for line in rules if "dnat" in line for address in _ADDRESS.findall(line)}
 
 
-LOOKS: dict[str, Callable[[], set[str]]] = {
-    "name": look_dns,
-    "virtual address": lambda: look_nft("ip flota"),
-    "published port": lambda: look_nft("inet flota"),
+CHECKS: dict[str, Callable[[], set[str]]] = {
+    "name": check_dns,
+    "virtual address": lambda: check_nft("ip flota"),
+    "published port": lambda: check_nft("inet flota"),
 }
 
 
@@ -60,7 +60,7 @@ def watch(what: str) -> None:
     seen: set[str] | None = None
     while True:
         try:
-            now = LOOKS[what]()
+            now = CHECKS[what]()
         except OSError:
             continue
         if now != seen:
@@ -129,7 +129,7 @@ def watchers(swarm: Swarm) -> Iterator[list[Watcher]]:
         yield made
 
 
-def rounds(swarm: Swarm, looking: list[Watcher], count: int) -> Iterator[dict[str, float]]:
+def rounds(swarm: Swarm, polling: list[Watcher], count: int) -> Iterator[dict[str, float]]:
     """Kill tasks; returns, for each kind, the milliseconds until the last node had dropped the task."""
     m1 = swarm.lab.nodes["m1"]
     for number in range(count):
@@ -137,21 +137,21 @@ def rounds(swarm: Swarm, looking: list[Watcher], count: int) -> Iterator[dict[st
         assert len(running) == REPLICAS
         for task in running:
             there = addresses_of(task)
-            wait_until(lambda there=there: all(one.leads_to(there) for one in looking), "all lead to all tasks", 60)  # type: ignore[misc]
+            wait_until(lambda there=there: all(one.leads_to(there) for one in polling), "all lead to all tasks", 60)  # type: ignore[misc]
         victim = running[number % REPLICAS]
         gone = addresses_of(victim)
         m1.flota("task", "kill", "-s", "KILL", victim.id)
-        wait_until(lambda gone=gone: not any(one.leads_to(gone) for one in looking), "nobody leads there", 60)  # type: ignore[misc]
+        wait_until(lambda gone=gone: not any(one.leads_to(gone) for one in polling), "nobody leads there", 60)  # type: ignore[misc]
         ended = swarm.control().GetTask(GetTaskRequest(task_id=victim.id), timeout=10).task.status
         begun = ended.timestamp.ToNanoseconds() / 1e9
-        yield {what: max(one.left(gone) - begun for one in looking if one.what == what) * 1e3 for what in LOOKS}
+        yield {what: max(one.left(gone) - begun for one in polling if one.what == what) * 1e3 for what in CHECKS}
         wait_until(lambda: swarm.running("web").total() == REPLICAS, "the next one runs", 60)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
-    parser.add_argument("--watch", choices=LOOKS, help=argparse.SUPPRESS)
+    parser.add_argument("--watch", choices=CHECKS, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.watch:
         watch(options.watch)
@@ -165,14 +165,14 @@ def main() -> int:
             m1.flota(*what, "--name", "web", "--replicas", str(REPLICAS), "--publish", "8080:80",
                      "--restart-delay", "1s", "busybox", "sleep", "99999")  # fmt: skip
             wait_until(lambda: swarm.running("web").total() == swarm.running("asker").total() == 3, "all run", 60)
-            with watchers(swarm) as looking:
-                found = list(rounds(swarm, looking, options.rounds))
+            with watchers(swarm) as polling:
+                found = list(rounds(swarm, polling, options.rounds))
     finally:
         lab.down()
     print(
         f"load {os.getloadavg()[0]:.1f}, {len(found)} tasks killed; until none of three nodes leads there any longer:"
     )
-    for kind in LOOKS:
+    for kind in CHECKS:
         times = sorted(one[kind] for one in found)
         within = sum(one <= GOAL_MS for one in times)
         print(

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 IMAGE = "bench:1"
 MANAGERS = 3
 # Seconds after which a call to a manager whose leader has died is tried again.
-IMPATIENCE = 2
+CALL_TIMEOUT = 2
 # Prefix of rows with the machine's limit.
 LIMIT = "limit_"
 # Seconds without work after which memory is measured: processes give back what they no longer use.

@@ -60,7 +60,7 @@ class Autolock:
         """Until cancelled."""
         async with TaskGroup() as group:
             group.create_task(self._follow_keys())
-            group.create_task(self._follow_trouble())
+            group.create_task(self._follow_problem())
 
     async def _follow_keys(self) -> None:
         while True:
@@ -103,10 +103,10 @@ class Autolock:
                 unlock_keys=list(dict.fromkeys(known)),
                 locked=keys.locked,
                 identity_secrets=keys.identity_secrets,
-                trouble=self._raft.disk_trouble,
+                trouble=self._raft.disk_problem,
             )
         )
 
-    async def _follow_trouble(self) -> None:
-        async for _ in self._raft.troubles():
+    async def _follow_problem(self) -> None:
+        async for _ in self._raft.problems():
             self._tell()

@@ -19,8 +19,8 @@ Availability: TypeAlias = "NodeAvailability.ValueType"
 
 # Seconds after a node's return in which another loss is one in a row.
 _LOST_AGAIN_WITHIN = 600.0
-# Seconds for which it is unsteady after the second loss in a row, and longer after each further one; and at most.
-_UNSTEADY, _LONGEST_UNSTEADY = 300.0, 1800.0
+# Seconds for which it is flapping after the second loss in a row, and longer after each further one; and at most.
+_FLAPPING, _MAX_FLAPPING = 300.0, 1800.0
 
 
 def availability(node: Node) -> Availability:
@@ -46,18 +46,18 @@ def is_restarting(node: Node) -> bool:
     return node.status.state == NodeState.NODE_STATE_DISCONNECTED and node.status.HasField("back_by")
 
 
-def steady_from(node: Node) -> float:
+def stable_from(node: Node) -> float:
     """When a node that was lost again and again may be given healthy tasks of others (wall seconds; 0 = at once)."""
     if node.status.losses < 2:
         return 0.0
-    return seconds(node.status.returned_at) + min((node.status.losses - 1) * _UNSTEADY, _LONGEST_UNSTEADY)
+    return seconds(node.status.returned_at) + min((node.status.losses - 1) * _FLAPPING, _MAX_FLAPPING)
 
 
 def is_lost_again(node: Node, now: float) -> bool:
     """Whether a loss of the node now is one more in a row."""
-    return now < max(seconds(node.status.returned_at) + _LOST_AGAIN_WITHIN, steady_from(node))
+    return now < max(seconds(node.status.returned_at) + _LOST_AGAIN_WITHIN, stable_from(node))
 
 
-def is_unsteady(node: Node, now: float) -> bool:
+def is_flapping(node: Node, now: float) -> bool:
     """Whether the node was lost again and again a short while ago."""
-    return steady_from(node) > now
+    return stable_from(node) > now

@@ -16,9 +16,9 @@ from flota.manager.raft.node import RaftNode
 
 _log = structlog.get_logger("leader")
 _FIRST_PAUSE = 0.5
-_LONGEST_PAUSE = 10.0
+_MAX_PAUSE = 10.0
 # Failures in a row after which leadership is transferred.
-_PATIENCE = 3
+_MAX_FAILURES = 3
 # Seconds after which a run counts as healthy, and the failures before it are forgotten.
 _SOUND = 60.0
 
@@ -54,13 +54,13 @@ class LeaderSupervisor:
             if asyncio.get_running_loop().time() - began > _SOUND:
                 failures, pause = 0, _FIRST_PAUSE
             failures += 1
-            if failures % _PATIENCE == 0:
+            if failures % _MAX_FAILURES == 0:
                 try:
                     await self._raft.transfer_leadership()
                 except RaftError as error:
                     _log.info("leadership cannot be transferred", reason=str(error))
             await asyncio.sleep(pause)
-            pause = min(pause * 2, _LONGEST_PAUSE)
+            pause = min(pause * 2, _MAX_PAUSE)
 
 
 async def _end(task: asyncio.Task[None] | None) -> None:

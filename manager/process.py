@@ -42,8 +42,8 @@ from flota.manager.controllers.sleeping import SleepingServices
 from flota.manager.controllers.stacks.loop import StackController
 from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.dispatcher.images.replicator import ImageKeeper
-from flota.manager.dispatcher.liveness.unreachable_nodes import SilentNodes
+from flota.manager.dispatcher.images.replicator import ImageReplicator
+from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
 from flota.manager.leader_loops import LeaderLoop, leader_loops
 from flota.manager.leadership import LeaderSupervisor
 from flota.manager.logbroker import LogBroker
@@ -103,12 +103,12 @@ _log = structlog.get_logger("manager")
 # Calls that are answered when the process is told to stop get this long.
 _GRACE = 0.5
 # Seconds to retry a join: a group that is electing a leader accepts a joiner a little later.
-_JOIN_PATIENCE = 15.0
+_JOIN_TIMEOUT = 15.0
 _JOIN_PAUSE = 0.2
 # Bytes of a backup that are read in one go.
 _PIECE = 1 << 20
 # The first state from the group.
-_STATE_PATIENCE = 30.0
+_STATE_TIMEOUT = 30.0
 
 
 class Manager:
@@ -136,7 +136,7 @@ class Manager:
             config.credential_helpers,
             self._unreachable,
         )
-        self._silent_nodes = SilentNodes(self._router.leader_channel, self._dispatcher.silent)
+        self._unreachable_nodes = UnreachableNodes(self._router.leader_channel, self._dispatcher.silent)
         self._floating_addresses = FloatingAddresses(self.store, lambda: self.raft)
         self._leases = WriterLeases(self.store, clock, lambda: self.raft.led_term if self.raft is not None else None)
         self._sleeping_services = SleepingServices(self.store, self._clock)
@@ -192,7 +192,7 @@ class Manager:
             trust,
             config.listen_address,
             self._router,
-            self._silent_nodes.look,
+            self._unreachable_nodes.poll,
             self._audit.note,
         )
         served = asyncio.get_running_loop().create_future()
@@ -225,7 +225,7 @@ class Manager:
         async with TaskGroup() as group:
             tasks = [
                 group.create_task(self._router.run()),
-                group.create_task(self._silent_nodes.run()),
+                group.create_task(self._unreachable_nodes.run()),
                 group.create_task(self._store_metrics.run()),
                 group.create_task(self._follow_cluster(raft)),
                 group.create_task(self._follow_group(raft)),
@@ -275,7 +275,7 @@ class Manager:
         config = self.config
         addresses: list[str | None] = [with_port(address) for address in config.join_addresses] or [None]
         failure: FlotaError = Unavailable("no manager's address was given to join through")
-        deadline = asyncio.get_running_loop().time() + _JOIN_PATIENCE
+        deadline = asyncio.get_running_loop().time() + _JOIN_TIMEOUT
         while True:
             for address in addresses:
                 try:
@@ -319,7 +319,7 @@ class Manager:
     async def _catch_up(self, raft: RaftNode) -> None:
         """Wait until the group's state is here and we are a voter: only then do we add fault tolerance."""
         try:
-            async with asyncio.timeout(_STATE_PATIENCE):
+            async with asyncio.timeout(_STATE_TIMEOUT):
                 await raft.wait_until_voter()
                 while self.store.cluster is None:
                     with self.store.watch("cluster") as changes:
@@ -327,7 +327,7 @@ class Manager:
                             with suppress(WatchClosed):
                                 await changes.next()
         except TimeoutError:
-            raise Unavailable(f"this manager did not catch up with the others within {_STATE_PATIENCE:g} s") from None
+            raise Unavailable(f"this manager did not catch up with the others within {_STATE_TIMEOUT:g} s") from None
 
     async def _follow_cluster(self, raft: RaftNode) -> None:
         """Apply the Raft settings of the cluster's spec."""
@@ -352,7 +352,7 @@ class Manager:
             self._load_controller,
             self._log_broker,
             self._node_calls,
-            ImageKeeper(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),
+            ImageReplicator(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),
             Prefetcher(self.store, self._clock, self._node_calls, self._dispatcher.credentials),
             self._moves,
             self._control,

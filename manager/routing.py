@@ -24,9 +24,9 @@ from flota.rpc.errors import FlotaError, TurnedAway, Unavailable
 
 # Seconds that calls to a former leader get: at least, and at most while it is heard of.
 _GRACE = 0.5
-_LONGEST_GRACE = 10.0
+_MAX_GRACE = 10.0
 # Some heartbeats: a leader that hands over its work is not silent for so long before.
-_SILENCE = 0.45
+_IDLE_TIMEOUT = 0.45
 
 
 class LeaderRouter:
@@ -129,14 +129,14 @@ class LeaderRouter:
             closing.add_done_callback(self._closing.discard)
 
     async def _close(self, channel: grpc.aio.Channel, address: str) -> None:
-        limit = time.monotonic() + _LONGEST_GRACE
-        expected = not self._is_silent(address, _SILENCE)
+        limit = time.monotonic() + _MAX_GRACE
+        expected = not self._is_unreachable(address, _IDLE_TIMEOUT)
         while expected and not self._calls_abandoned.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_GRACE):
                     await self._calls_abandoned.wait()
-            expected = time.monotonic() <= limit and not self._is_silent(address)
+            expected = time.monotonic() <= limit and not self._is_unreachable(address)
         await channel.close()
 
-    def _is_silent(self, address: str, seconds: float | None = None) -> bool:
+    def _is_unreachable(self, address: str, seconds: float | None = None) -> bool:
         return self._raft is None or not self._raft.quorum.heard_from(address, seconds)

@@ -12,7 +12,7 @@ from flota.specs.services.convergence import Goal
 from flota.stacks.fingerprint import LABEL, fingerprint
 from flota.stacks.model import Stack, StackState
 from flota.stacks.plan import Plan, Step
-from flota.stacks.records import MOST_BYTES, pack, without_credentials
+from flota.stacks.records import MAX_BYTES, pack, without_credentials
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackChange, StackEvent, StackRevision
@@ -48,7 +48,7 @@ def deploy_changes(
     revision = StackRevision(stack=plan.stack, source=source, deployed_by=deployed_by, networks=stack.networks)
     revision.services.extend(without_credentials(step.spec for step in services if isinstance(step.spec, ServiceSpec)))
     record = StackChange(action=StackChange.ACTION_RECORD_REVISION, revision=pack(revision))
-    if len(record.revision) + _REVISION_HEAD >= MOST_BYTES:
+    if len(record.revision) + _REVISION_HEAD >= MAX_BYTES:
         record.ClearField("revision")
         changes.append(
             _warning(f"stack {plan.stack} is too large for its history: this deploy cannot be rolled back to")

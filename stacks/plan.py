@@ -18,7 +18,7 @@ from google.protobuf.json_format import MessageToDict
 
 from flota.specs.defaults import with_defaults
 from flota.specs.schedules import asks_for_runs
-from flota.specs.services.replicas import most_replicas
+from flota.specs.services.replicas import max_replicas
 from flota.specs.services.service_tasks import comparable, is_another
 from flota.specs.volumes.writers import STOPS_FIRST, is_made_to_stop_first
 from flota.stacks.model import Stack, StackState
@@ -270,7 +270,7 @@ def _service(asked: ServiceSpec, there: StackState, stack: str, names: Mapping[s
         changes += _fields_compared(before, after)
     tasks = there.tasks.get(name, 0)
     # Tasks removed by scaling down are not replaced.
-    tasks = min(tasks, most_replicas(new)) if new.HasField("replicated") else tasks
+    tasks = min(tasks, max_replicas(new)) if new.HasField("replicated") else tasks
     return Step(
         "service",
         name,

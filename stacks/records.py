@@ -35,18 +35,18 @@ LEASE_SECONDS = 20.0
 # The number of revisions that are kept.
 KEPT = 10
 # The size limit of a config, and so of a packed revision (exclusive).
-MOST_BYTES = 1000 << 10
+MAX_BYTES = 1000 << 10
 # Limit of the unpacked size, against damaged or malicious records.
-_MOST_UNPACKED = 64 << 20
-_LONGEST_STACK = 40
-_LONGEST_OUTCOME = 300
+_MAX_UNPACKED = 64 << 20
+_MAX_STACK = 40
+_MAX_OUTCOME = 300
 _NUMBER = re.compile(r"\.revision\.([1-9][0-9]{0,17})$")
 
 
 def record_name(stack: str, ending: str) -> str:
     """The name of a record; long stack names are shortened and made unique by a hash."""
-    if len(stack) > _LONGEST_STACK:
-        stack = f"{stack[:_LONGEST_STACK]}-{hashlib.sha256(stack.encode()).hexdigest()[:8]}"
+    if len(stack) > _MAX_STACK:
+        stack = f"{stack[:_MAX_STACK]}-{hashlib.sha256(stack.encode()).hexdigest()[:8]}"
     return f"{stack}.{ending}"
 
 
@@ -59,7 +59,7 @@ def unpack(data: bytes) -> StackRevision | None:
     """The revision in a config's content; None when it is invalid."""
     unpacker = zlib.decompressobj()
     try:
-        whole = unpacker.decompress(data, _MOST_UNPACKED)
+        whole = unpacker.decompress(data, _MAX_UNPACKED)
         return StackRevision.FromString(whole) if not unpacker.unconsumed_tail else None
     except (zlib.error, DecodeError):
         return None
@@ -116,7 +116,7 @@ def from_config(config: Config) -> StoredRevision | None:
 
 def short_outcome(outcome: str) -> str:
     """An outcome as it is stored: one short line."""
-    return " ".join(outcome.split())[:_LONGEST_OUTCOME]
+    return " ".join(outcome.split())[:_MAX_OUTCOME]
 
 
 def summary_of(counted: Iterable[str]) -> str:

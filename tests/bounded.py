@@ -20,7 +20,7 @@ from typing import Any
 
 ROOT = Path(__file__).parents[1]
 # Seconds by the clock on the wall: another machine's load is no failure, a test that waits for ever is.
-PATIENCE = 120
+TIMEOUT = 120
 # Libraries have more threads where there are more processors: with the usual stacks of 8 MiB they would fill the cap.
 _COMMAND = ["prlimit", f"--stack={1 << 20}:", sys.executable, "-m", "tests.bounded"]
 
@@ -35,7 +35,7 @@ def bounded(*, mebibytes: int, seconds: int = 10) -> Callable[[Callable[..., Any
         @functools.wraps(test)
         def run(**fixtures: Any) -> None:
             order = pickle.dumps((test.__module__, test.__name__, fixtures, mebibytes, seconds))
-            done = subprocess.run(_COMMAND, input=order, capture_output=True, timeout=PATIENCE, cwd=ROOT)
+            done = subprocess.run(_COMMAND, input=order, capture_output=True, timeout=TIMEOUT, cwd=ROOT)
             assert done.returncode != -signal.SIGXCPU, f"it took more than {seconds} s of processor time"
             assert done.returncode == 0, f"{done.returncode}\n{done.stderr.decode(errors='replace')}"
 

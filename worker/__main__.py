@@ -25,7 +25,7 @@ from flota.v1.process_pb2 import WorkerConfig
 from flota.worker.process import Worker
 from flota.worker.runtime.machine import RuntimeUnavailable
 
-_LONGEST_LINE = 1 << 20
+_MAX_LINE = 1 << 20
 
 
 def main() -> int:
@@ -47,7 +47,7 @@ async def _serve() -> int:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stopping.set)
     watch = child.watch(stopping)
-    lines = asyncio.StreamReader(limit=_LONGEST_LINE)
+    lines = asyncio.StreamReader(limit=_MAX_LINE)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     async with AsyncExitStack() as stack:
         try:

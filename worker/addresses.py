@@ -31,9 +31,9 @@ from flota.v1.objects_pb2 import FloatingAddress
 _log = structlog.get_logger("addresses")
 # Seconds between a failed request and the next, and the first timeout of a request: then another manager is tried, with
 # a longer timeout.
-_RETRY, _PATIENCE = 0.1, 0.4
+_RETRY, _TIMEOUT = 0.1, 0.4
 # Seconds between checks of this node's subnets.
-_LOOK = 10.0
+_POLL_INTERVAL = 10.0
 # A neighbour may ignore an address that moves twice within a second, or miss the announcement.
 _ANNOUNCEMENTS = 5
 
@@ -82,7 +82,7 @@ class AddressHolder:
         self._succeeds = False
         self._managers: list[str] = []
         self._channel: grpc.aio.Channel | None = None
-        self._patience = _PATIENCE
+        self._timeout = _TIMEOUT
         self._news = asyncio.Event()
         self._places: dict[str, str] = {}
         self._announcements: dict[str, int] = {}
@@ -94,7 +94,7 @@ class AddressHolder:
         self._managers = [manager.address for manager in message.managers]
         self._news.set()
 
-    async def look(self) -> bool:
+    async def poll(self) -> bool:
         """See which subnets this node is in, and has routes to; whether they are others than before."""
         before = self.subnets, self.ranges
         with suppress(OSError, KernelRefused):
@@ -123,9 +123,9 @@ class AddressHolder:
 
     async def _watch_subnets(self) -> None:
         while True:
-            if await self.look():
+            if await self.poll():
                 self._changed()
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     async def _keep(self) -> None:
         while True:
@@ -160,16 +160,16 @@ class AddressHolder:
             self._channel = node_channel(self._identity, self._managers[-1])
         now = _now()
         ends = self._leases.ends_at()
-        limit = self._patience if ends is None or ends <= now else min(self._patience, ends - now)
+        limit = self._timeout if ends is None or ends <= now else min(self._timeout, ends - now)
         request = RenewAddressesRequest(released=self._released())
         try:
             answer = await reply(FloatingAddressesStub(self._channel).RenewAddresses(request, timeout=limit))
         except FlotaError as error:
             _log.debug("renewing leases of floating addresses failed", reason=str(error))
-            self._patience = min(self._patience * 2, LEASE)
+            self._timeout = min(self._timeout * 2, LEASE)
             await self._disconnect()
             return False
-        self._patience = _PATIENCE
+        self._timeout = _TIMEOUT
         self._leases.granted(answer.held, now)
         return True
 

@@ -11,7 +11,7 @@ import structlog
 
 from flota.base.background import cancel
 from flota.overlay import Network, OverlayError
-from flota.overlay.liveness.probes import PATIENCE
+from flota.overlay.liveness.probes import TIMEOUT
 from flota.overlay.liveness.readiness import Apply, Place, Readiness
 from flota.overlay.liveness.suspicion import Suspicion
 from flota.v1.dispatcher_pb2 import AssignmentChange
@@ -21,8 +21,8 @@ from flota.worker.saved_networks import SavedNetworks
 from flota.worker.tasks.state_machine import is_over
 
 _log = structlog.get_logger("worker")
-# Seconds between looks at a session that does not answer.
-_LOOK = 0.25
+# Seconds between checks of a session that does not answer.
+_POLL_INTERVAL = 0.25
 # Seconds that a new worker waits for the managers before it uses the networks that the last one saved.
 _FIRST_WAIT = 2.0
 
@@ -86,8 +86,9 @@ class Autonomy:
         """A task of this node is removed."""
         self._readiness.set_down(task_id, False)
 
-    async def managers_take_over(self, task_id: str, status: TaskStatus, patience: float) -> bool:
-        """A task has crashed: True as soon as a manager answers, False if there is no session after `patience` seconds.
+    async def managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
+        """A task has crashed: True as soon as a manager answers, False if there is no session after `timeout_seconds`
+        seconds.
 
         Asks by repeating the `status` from before the crash. Had the end itself been sent without an answer, the
         managers might be starting a successor elsewhere while this node restarts the task.
@@ -96,9 +97,9 @@ class Autonomy:
         self._reporter.put(task_id, status)
         answer = asyncio.create_task(self._reporter.delivered(task_id))
         try:
-            await asyncio.wait([answer], timeout=patience)
+            await asyncio.wait([answer], timeout=timeout_seconds)
             while not answer.done() and self._has_session():
-                await asyncio.wait([answer], timeout=_LOOK)
+                await asyncio.wait([answer], timeout=_POLL_INTERVAL)
             return answer.done()
         finally:
             await cancel(answer)
@@ -116,7 +117,7 @@ class Autonomy:
             await self._probe()
             if self._has_session() and self._suspicion.is_calm:
                 await self._network.mute_unready()
-                await asyncio.sleep(PATIENCE)
+                await asyncio.sleep(TIMEOUT)
 
     async def _probe(self) -> None:
         # This node's tasks are probed too: if they do not answer either, the silence of others means nothing.
@@ -140,7 +141,7 @@ class Autonomy:
                 return
             answers.update({(network_id, task_id): one in answering for task_id, one in addresses.items()})
 
-        await asyncio.gather(asyncio.sleep(PATIENCE), *(probe(*target) for target in targets.items()))
+        await asyncio.gather(asyncio.sleep(TIMEOUT), *(probe(*target) for target in targets.items()))
         self._suspicion.record(peers, answers)
         self._avoid(set(self._suspicion.suspects(alone=not self._has_session())))
 

@@ -55,7 +55,7 @@ class Observer:
         """Those that run, with what they use."""
         there = [(task, self._find_containers.status(task.id)) for task in self._find_containers.all()]
         known = {task.id: (task, status) for task, status in there if status is not None and status.state == RUNNING}
-        written = self._disk.look(known)
+        written = self._disk.poll(known)
         used = self._runtime.usage_now(list(known))
         return [Running(*known[task_id], stats, written.get(task_id)) for task_id, stats in used.items()]
 

@@ -30,7 +30,7 @@ class DiskUse:
         self._counted: dict[str, float] = {}
         self._current: tuple[str, Iterator[int], int] | None = None
 
-    def look(self, container_ids: Iterable[str]) -> Mapping[str, int]:
+    def poll(self, container_ids: Iterable[str]) -> Mapping[str, int]:
         """Bytes by id, of those that were counted through."""
         there = list(container_ids)
         for gone in self._known.keys() - there:

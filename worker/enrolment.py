@@ -81,7 +81,7 @@ class Enrolment:
         self._reporter = Reporter()
         self._logs = LogPublisher(logs, self._access_logs)
         self._gauge = Gauge(state, lambda: tasks.running)
-        self._gauge.look()
+        self._gauge.poll()
         managers = Managers(config.managers, SystemRandom(), config.join_addresses)
         self._door = Door(
             run / "door",
@@ -158,7 +158,7 @@ class Enrolment:
 
     async def describe_addresses(self) -> None:
         """Describe the node with its present addresses and routes."""
-        await self._addresses.look()
+        await self._addresses.poll()
         self.description.refresh()
 
     def report(self, task_id: str, status: TaskStatus) -> None:

@@ -1,7 +1,7 @@
 """Before a machine shuts down, its node drains itself and stops the remaining containers, so that none is killed later.
 
     told to managers ──► they treat the node as drained ──► no program runs: done
-                              └─ patience is over, or no manager answers ──► stopped here, each with its own grace
+                              └─ timeout is over, or no manager answers ──► stopped here, each with its own grace
 
 A file in RUN, which a boot empties, records that it is in progress: a worker that restarts meanwhile keeps reporting
 it, and after a boot the machine accepts tasks again without intervention.
@@ -18,9 +18,9 @@ from flota.worker.tasks.tasks import Tasks
 
 _log = structlog.get_logger("worker")
 # Default seconds for other nodes to take over; and the same without a manager, which may only have lost its leader.
-PATIENCE = 60.0
+TIMEOUT = 60.0
 _ALONE = 5.0
-_LOOK = 0.1
+_POLL_INTERVAL = 0.1
 
 
 class Outcome(NamedTuple):
@@ -59,13 +59,13 @@ class Handover:
         """Whether the machine is about to shut down."""
         return self._file.exists()
 
-    async def begin(self, patience: float = PATIENCE) -> Outcome:
+    async def begin(self, timeout_seconds: float = TIMEOUT) -> Outcome:
         """Returns when no program runs any more. Raises OSError."""
         self._file.touch()
         self._tell()
         running, resting = self._tasks.running, self._containers.shut_down()
         _log.info("the machine is shutting down: draining this node", tasks=running, containers=len(resting))
-        stopped, left = await asyncio.gather(_all(resting), self._until_empty(patience))
+        stopped, left = await asyncio.gather(_all(resting), self._until_empty(timeout_seconds))
         return Outcome(running + stopped, left)
 
     def cancel(self) -> None:
@@ -76,9 +76,9 @@ class Handover:
         self._tell()
         self._containers.cancel_shutdown()
 
-    async def _until_empty(self, patience: float) -> int:
+    async def _until_empty(self, timeout_seconds: float) -> int:
         now = asyncio.get_running_loop().time
-        end, heard = now() + patience, now()
+        end, heard = now() + timeout_seconds, now()
         while self._tasks.running:
             if self._connected():
                 heard = now()
@@ -91,7 +91,7 @@ class Handover:
                 )
                 await self._tasks.end_all()
                 return left
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_INTERVAL)
         return 0
 
 

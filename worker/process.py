@@ -61,7 +61,7 @@ from flota.worker.disk_use import usage_of
 from flota.worker.engine_events import RecordEvent
 from flota.worker.engine_metrics import EngineMetrics
 from flota.worker.enrolment import Enrolment
-from flota.worker.handover import PATIENCE, Handover
+from flota.worker.handover import TIMEOUT, Handover
 from flota.worker.images.calls import ImageCalls
 from flota.worker.images.garbage_collection import needs_unknown, no_needs
 from flota.worker.images.gc_policy import Rules
@@ -87,7 +87,7 @@ from flota.worker.tasks.template import NodeFacts, as_it_runs
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.calls import VolumeCalls
 from flota.worker.volumes.copies.calls import RoundCalls
-from flota.worker.volumes.copies.snapshots import Shadows
+from flota.worker.volumes.copies.snapshots import Snapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.leases import Leases
 from flota.worker.volumes.store import Volumes
@@ -147,8 +147,8 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
         if request.cancel:
             self._worker.handover.cancel()
             return HandOverResponse()
-        patience = request.patience.ToNanoseconds() / 1e9 if request.HasField("patience") else PATIENCE
-        containers, stopped_here = await self._worker.handover.begin(patience)
+        timeout_seconds = request.patience.ToNanoseconds() / 1e9 if request.HasField("patience") else TIMEOUT
+        containers, stopped_here = await self._worker.handover.begin(timeout_seconds)
         return HandOverResponse(containers=containers, stopped_here=stopped_here)
 
 
@@ -184,7 +184,7 @@ class Worker:
         parts = TaskDependencies(
             self._images, self._runtime, self._bridges, self._secret_files, self._node, self._credentials
         )
-        self._leases = Leases(lambda: self._runtime.keepers)
+        self._leases = Leases(lambda: self._runtime.watchdogs)
         of_tasks = replace(parts, managers_take_over=self._managers_take_over, leases=self._leases)
         self._tasks = Tasks(of_tasks, self._journal, self._report, self._forgotten)
         self._containers = Containers(
@@ -196,7 +196,7 @@ class Worker:
         self._enrolment: Enrolment | None = None
         self._runtime.volumes.service_users = self._volume_users
         self._copies = Copies(self._runtime.volumes, self._tasks.only_reads)
-        self._shadows = Shadows(self._runtime, self._tasks.only_reads)
+        self._snapshots = Snapshots(self._runtime, self._tasks.only_reads)
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Start with this configuration; `stack` ends it.
@@ -210,8 +210,8 @@ class Worker:
         await self._network.start()
         stack.push_async_callback(self._network.stop)
         await self._adopt(stack)
-        await self._shadows.start()
-        stack.push_async_callback(self._shadows.stop)
+        await self._snapshots.start()
+        stack.push_async_callback(self._snapshots.stop)
         await self._serve(stack)
         stack.push_async_callback(self._end_enrolment)
         stack.push_async_callback(self._announce_restart)
@@ -327,7 +327,7 @@ class Worker:
             self._runtime, self._images, containers, container_calls, changes, self._history, removed
         )
         add_ContainersServicer_to_server(calls, server)
-        backups = BackupServicer(state, self._description.hostname, self._runtime, self._shadows.take)
+        backups = BackupServicer(state, self._description.hostname, self._runtime, self._snapshots.take)
         stack.push_async_callback(cancel, essential(backups.clean_up(), "removing unfinished backups"))
         way_to = self._network.wan.way_to
         self._reverse_calls = ReverseCalls(
@@ -343,7 +343,9 @@ class Worker:
                 ),
                 "flota.v1.NodeUpgrades": UpgradeServicer(state / "upgrade"),
                 "flota.v1.VolumeTransfers": TransferCalls(self._copies, self._images, self._membership, way_to),
-                "flota.v1.VolumeRounds": RoundCalls(self._copies, self._shadows, lambda: self._membership()[0], way_to),
+                "flota.v1.VolumeRounds": RoundCalls(
+                    self._copies, self._snapshots, lambda: self._membership()[0], way_to
+                ),
             }
         )
         await server.start()
@@ -369,9 +371,11 @@ class Worker:
         self._history.forgotten(task)
         self._index.changed()
 
-    async def _managers_take_over(self, task_id: str, status: TaskStatus, patience: float) -> bool:
+    async def _managers_take_over(self, task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
         # Without an enrolment the worker is still starting: it knows neither networks nor secrets for a restart.
-        return self._enrolment is None or await self._enrolment.autonomy.managers_take_over(task_id, status, patience)
+        return self._enrolment is None or await self._enrolment.autonomy.managers_take_over(
+            task_id, status, timeout_seconds
+        )
 
     async def _credentials(self, task_id: str) -> str:
         return await self._enrolment.session.registry_auth(task_id) if self._enrolment is not None else ""

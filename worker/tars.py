@@ -8,7 +8,7 @@ from typing import Any
 
 # Of one entry: names, links, extended attributes, maps of sparse files. Linux has 64 KiB for a file's attributes.
 LARGEST_HEADER = 1 << 20
-MOST_ENTRIES = 5_000_000
+MAX_ENTRIES = 5_000_000
 
 
 class HeaderTooLarge(tarfile.TarError):
@@ -54,8 +54,8 @@ class BoundedTar(tarfile.TarFile):
         finally:
             self._source.left = None
         self._entries += 1
-        if self._entries > MOST_ENTRIES:
-            raise HeaderTooLarge(f"it has more than {MOST_ENTRIES:,} entries")
+        if self._entries > MAX_ENTRIES:
+            raise HeaderTooLarge(f"it has more than {MAX_ENTRIES:,} entries")
         if sum(len(key) + len(value) for key, value in self.pax_headers.items()) > LARGEST_HEADER:
             raise HeaderTooLarge(f"its global headers are larger than {LARGEST_HEADER >> 20} MiB")
         return entry

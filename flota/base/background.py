@@ -22,7 +22,7 @@ T = TypeVar("T")
 _log = structlog.get_logger("background")
 _ESSENTIAL = "essential"
 _FIRST_PAUSE = 0.1
-_LONGEST_PAUSE = 10.0
+_MAX_PAUSE = 10.0
 # After a run of so many seconds the backoff starts again at its first value.
 _STABLE = 30.0
 
@@ -85,7 +85,7 @@ async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
                 exc_info=error,
             )
         await asyncio.sleep(pause)
-        pause = min(pause * 2, _LONGEST_PAUSE)
+        pause = min(pause * 2, _MAX_PAUSE)
 
 
 async def to_the_end(work: Awaitable[T]) -> T:

@@ -24,10 +24,10 @@ from flota.base.background import cancel
 
 _log = structlog.get_logger("process")
 # Concurrent clients, seconds to receive a request and to send a response, bytes of a request.
-MOST_CLIENTS = 32
+MAX_CLIENTS = 32
 REQUEST_LIMIT = 5.0
 ANSWER_LIMIT = 20.0
-_LONGEST_REQUEST = 16 << 10
+_MAX_REQUEST = 16 << 10
 _COMPRESSION = 1
 _GZIP = 16 + zlib.MAX_WBITS
 # What OpenMetrics ends with.
@@ -41,7 +41,7 @@ class Exposition:
         self._listener = listener
         self._registry = registry
         # Clients that have not yet sent their request, the oldest first.
-        self._silent: dict[asyncio.Task[None], None] = {}
+        self._unreachable: dict[asyncio.Task[None], None] = {}
         self._clients: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._run, name="metrics", daemon=True)
@@ -55,7 +55,7 @@ class Exposition:
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
         server = self._loop.run_until_complete(
-            asyncio.start_server(self._serve_client, sock=self._listener, limit=_LONGEST_REQUEST)
+            asyncio.start_server(self._serve_client, sock=self._listener, limit=_MAX_REQUEST)
         )
         try:
             self._loop.run_forever()
@@ -71,19 +71,19 @@ class Exposition:
     async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         client = asyncio.current_task()
         assert client is not None
-        if len(self._clients) >= MOST_CLIENTS:
-            if not self._silent:
+        if len(self._clients) >= MAX_CLIENTS:
+            if not self._unreachable:
                 writer.transport.abort()
                 return
-            oldest = next(iter(self._silent))
-            del self._silent[oldest]
+            oldest = next(iter(self._unreachable))
+            del self._unreachable[oldest]
             oldest.cancel()
         self._clients.add(client)
-        self._silent[client] = None
+        self._unreachable[client] = None
         try:
             async with asyncio.timeout(REQUEST_LIMIT):
                 request = await reader.readuntil(b"\r\n\r\n")
-            self._silent.pop(client, None)
+            self._unreachable.pop(client, None)
             async with asyncio.timeout(ANSWER_LIMIT):
                 writer.write(self._answer(request.decode("latin-1")))
                 await writer.drain()
@@ -94,7 +94,7 @@ class Exposition:
             # case.
             pass
         finally:
-            self._silent.pop(client, None)
+            self._unreachable.pop(client, None)
             self._clients.discard(client)
             writer.transport.abort()
 
@@ -184,7 +184,7 @@ def listen(host: str, port: int) -> socket.socket:
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(address)
-        listener.listen(MOST_CLIENTS)
+        listener.listen(MAX_CLIENTS)
     except OSError:
         with suppress(OSError):
             listener.close()

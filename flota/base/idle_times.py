@@ -22,7 +22,7 @@ End = tuple[str, int]
 _PAUSE = 1.0
 
 
-class Silence:
+class IdleTimes:
     """gRPC does not expose its sockets, so they are found by their peer's address."""
 
     def __init__(self) -> None:

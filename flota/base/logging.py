@@ -21,7 +21,7 @@ from structlog.processors import ExceptionRenderer
 from structlog.tracebacks import ExceptionDictTransformer
 
 # Queue length for a slow reader; further lines are dropped.
-_MOST_WAITING = 10_000
+_MAX_WAITING = 10_000
 # Bytes written in one go.
 _PIECE = 64 << 10
 _JSON = structlog.processors.JSONRenderer()
@@ -48,7 +48,7 @@ class Lines(io.TextIOBase):
 
     def write(self, text: str) -> int:
         """Never waits, never raises."""
-        if self._waiting.qsize() < _MOST_WAITING:
+        if self._waiting.qsize() < _MAX_WAITING:
             self._waiting.put(text)
         else:
             self._count_dropped(1, "its reader is too slow")

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO
 
-_MOST_OUTPUT, _MOST_ERRORS = 64 << 20, 64 << 10
+_MAX_OUTPUT, _MAX_ERRORS = 64 << 20, 64 << 10
 
 
 class TooMuchOutput(OSError):
@@ -36,7 +36,7 @@ async def run(
     child, readers = _start(command, environment, folder, given, nested), []
     try:
         async with asyncio.timeout(limit):
-            for pipe, most in ((child.stdout, _MOST_OUTPUT), (child.stderr, _MOST_ERRORS)):
+            for pipe, most in ((child.stdout, _MAX_OUTPUT), (child.stderr, _MAX_ERRORS)):
                 assert pipe is not None
                 readers.append(asyncio.create_task(_read(pipe, most)))
             output, errors = await asyncio.gather(*readers)

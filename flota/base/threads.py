@@ -18,7 +18,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 T = TypeVar("T")
 
 # Seconds that a result waits for those of queued calls at most.
-LONGEST_BATCH = 0.05
+MAX_BATCH = 0.05
 
 
 class _Kept(asyncio.Future[T]):
@@ -115,7 +115,7 @@ class Threads:
 
     def _deliver_later(self) -> None:
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LONGEST_BATCH, self._deliver)
+            self._timer = asyncio.get_running_loop().call_later(MAX_BATCH, self._deliver)
 
     def _deliver(self) -> None:
         if self._timer is not None:

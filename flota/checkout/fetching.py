@@ -8,9 +8,9 @@ from flota.base.git import Remote
 from flota.stacks.errors import ComposeError
 
 # Bytes of the fetched pack and of the files, their number, and seconds for each step.
-LARGEST, _MOST_FILES, _LIMIT = 1 << 30, 200_000, 300.0
+LARGEST, _MAX_FILES, _LIMIT = 1 << 30, 200_000, 300.0
 # As in Linux.
-_MOST_LINKS = 40
+_MAX_LINKS = 40
 _OUTSIDE = "it leads out of the repository"
 
 
@@ -38,8 +38,8 @@ class Checkout:
         listing = await self._git("ls-tree", "-r", "-l", "-z", self.commit)
         entries = [entry.split(b"\t", 1) for entry in listing.split(b"\0") if entry]
         sizes = [about.split()[-1] for about, _ in entries]
-        if len(entries) > _MOST_FILES or sum(int(size) for size in sizes if size.isdigit()) > LARGEST:
-            raise ComposeError(f"the commit has more than {_MOST_FILES:,} files or {LARGEST >> 30} GiB")
+        if len(entries) > _MAX_FILES or sum(int(size) for size in sizes if size.isdigit()) > LARGEST:
+            raise ComposeError(f"the commit has more than {_MAX_FILES:,} files or {LARGEST >> 30} GiB")
         self.submodules = tuple(self.top / os.fsdecode(name) for about, name in entries if b" commit " in about)
         self.top.mkdir()
         await self._git(f"--work-tree={self.top}", "read-tree", "--reset", "-u", self.commit)
@@ -58,7 +58,7 @@ class Checkout:
             elif (found / name).is_symlink():
                 if (target := (found / name).readlink()).is_absolute():
                     raise ValueError(_OUTSIDE)
-                if (links := links + 1) > _MOST_LINKS:
+                if (links := links + 1) > _MAX_LINKS:
                     raise ValueError("it has too many levels of symbolic links")
                 left += reversed(target.parts)
             else:

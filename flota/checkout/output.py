@@ -2,7 +2,7 @@
 
 import re
 
-_LINES, _LONGEST_LINE, _KEPT_BYTES = 20, 200, 64 << 10
+_LINES, _MAX_LINE, _KEPT_BYTES = 20, 200, 64 << 10
 # A shorter value is no secret, and would be found in every line.
 _SHORTEST_SECRET = 4
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -40,5 +40,5 @@ class BuildOutput:
         for secret in sorted(self._hidden, key=len, reverse=True):
             tail = tail.replace(secret, b"***")
         lines = _COLOURS.sub("", tail.decode(errors="replace")).expandtabs().splitlines()
-        shown = ("".join(filter(str.isprintable, line)).rstrip()[:_LONGEST_LINE] for line in lines)
+        shown = ("".join(filter(str.isprintable, line)).rstrip()[:_MAX_LINE] for line in lines)
         return [line for line in shown if line][-_LINES:]

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 Completer = Callable[["click.Context", "click.Parameter", str], list[str]]
 
 # Timeouts in seconds, for this machine and for another; FLOTA_COMPLETION_SECONDS overrides them.
-_PATIENCE, _PATIENCE_ELSEWHERE = 1.0, 3.0
+_TIMEOUT, _TIMEOUT_ELSEWHERE = 1.0, 3.0
 
 
 def _named(*kinds: str) -> Callable[[Session], Awaitable[Iterable[str]]]:
@@ -89,14 +89,14 @@ def _asked(ctx: click.Context, ask: Callable[[Session], Awaitable[Iterable[str]]
         given = ctx.find_root().params
         session = Session(target_of(given.get("host") or "", given.get("context") or ""))
         try:
-            async with asyncio.timeout(patience or (_PATIENCE_ELSEWHERE if session.elsewhere else _PATIENCE)):
+            async with asyncio.timeout(timeout_seconds or (_TIMEOUT_ELSEWHERE if session.elsewhere else _TIMEOUT)):
                 await session.open(may_ask=False)
                 return await ask(session)
         finally:
             await session.close()
 
     try:
-        patience = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or 0)
+        timeout_seconds = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or 0)
         return asyncio.run(names())
     except Exception:  # noqa: BLE001 - whatever it is, a person who presses Tab cannot do anything about it
         return ()

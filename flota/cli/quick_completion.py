@@ -35,7 +35,7 @@ _STACK_LABEL = b"com.docker.stack.namespace"
 # An entry as click's script for each shell reads it.
 _ENTRIES = {"bash_complete": "plain,{}", "zsh_complete": "plain\n{}\n_", "fish_complete": "plain,{}"}
 # Seconds; FLOTA_COMPLETION_SECONDS overrides it.
-PATIENCE = 1.0
+TIMEOUT = 1.0
 
 
 def complete(instruction: str) -> bool:
@@ -75,14 +75,14 @@ def _names(socket: str, kinds: list[str]) -> set[str] | None:
     import time
 
     try:
-        patience = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or PATIENCE)
+        timeout_seconds = float(os.environ.get("FLOTA_COMPLETION_SECONDS") or TIMEOUT)
         began = time.monotonic()
-        answer = direct.read(socket, f"/flota.v1.Control/{_LISTS[kinds[0]][0]}", b"", patience)
+        answer = direct.read(socket, f"/flota.v1.Control/{_LISTS[kinds[0]][0]}", b"", timeout_seconds)
     except (ValueError, OverflowError):
         return None
     if answer is None:
         # A daemon that is silent would be so a second time.
-        return set() if time.monotonic() - began >= patience else None
+        return set() if time.monotonic() - began >= timeout_seconds else None
     names = {"self"} if "node" in kinds else set()
     for kind in kinds:
         found = [answer]

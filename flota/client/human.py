@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 SHORT_ID = 12
 # Longer words are no typing errors, and comparing them is slow.
-_LONGEST_NAME = 128
+_MAX_NAME = 128
 _MINUTE, _HOUR = 60, 3600
 # Limit in hours, unit, hours per unit.
 _LONG = ((48, "hours", 1), (24 * 14, "days", 24), (24 * 60, "weeks", 168), (24 * 730, "months", 720))
@@ -99,7 +99,7 @@ def suggestion(wanted: str, names: Iterable[str]) -> str:
     from difflib import get_close_matches
 
     known = sorted({name for name in names if name and name != wanted})
-    if len(wanted) > _LONGEST_NAME:
+    if len(wanted) > _MAX_NAME:
         return ""
     near = [name for name in known if name.lower() == wanted.lower() or name.endswith(f"_{wanted}")]
     near = near or get_close_matches(wanted, known, n=1)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 PREFIX = "FLTINV-"
 # Seconds for a TLS handshake with a manager.
-_PATIENCE = 5.0
+_TIMEOUT = 5.0
 
 
 class Invitation(NamedTuple):
@@ -75,7 +75,7 @@ async def _accept_at(managers: Sequence[str], invited: Credentials, secret: str)
     csr, own_key = create_request()
     async with managers_channel(*invited, managers) as channel:
         try:
-            await asyncio.wait_for(channel.channel_ready(), _PATIENCE)
+            await asyncio.wait_for(channel.channel_ready(), _TIMEOUT)
         except TimeoutError:
             # A manager has just answered, so it is the certificate that is refused.
             raise Forbidden(
@@ -98,7 +98,7 @@ async def _root(managers: Sequence[str], digest: str, certificate: bytes, key: b
 
     async def ask(manager: str) -> bytes:
         try:
-            chain = await asyncio.wait_for(_chain(manager, certificate, key), _PATIENCE)
+            chain = await asyncio.wait_for(_chain(manager, certificate, key), _TIMEOUT)
         except (OSError, UnicodeError) as error:
             reasons.append(f"{manager}: {getattr(error, 'strerror', None) or str(error) or 'no answer'}")
             return b""

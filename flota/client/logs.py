@@ -21,7 +21,7 @@ _RETRY_SECONDS = 0.2
 _MAX_LINE = 1 << 20
 # For `last_lines`: seconds that it waits for a node, and characters of each line.
 _LAST_LINES_WITHIN = 5.0
-_LONGEST_SHOWN = 500
+_MAX_SHOWN = 500
 
 
 class LineSink(ABC):
@@ -118,7 +118,7 @@ class _Collector(LineSink):
         self.lines: list[str] = []
 
     async def show_line(self, message: LogMessage, data: bytes) -> None:
-        self.lines.append(plain(data.decode(errors="replace").rstrip("\r\n")[:_LONGEST_SHOWN]))
+        self.lines.append(plain(data.decode(errors="replace").rstrip("\r\n")[:_MAX_SHOWN]))
 
 
 async def last_lines(session: Session, task_id: str, count: int) -> list[str]:

@@ -16,19 +16,19 @@ from flota.v1.control_pb2 import GetClusterRequest
 from flota.v1.control_pb2_grpc import ControlStub
 
 # Seconds for an answer; a manager waits three for an election.
-_PATIENCE = 5.0
-_SILENCE = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+_TIMEOUT = 5.0
+_UNREACHABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
 async def has_leader(channel: grpc.aio.Channel) -> bool | None:
     """Of the manager at the other end; None when it does not answer."""
-    call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_PATIENCE, metadata=(PROBE,))
+    call = ControlStub(channel).GetCluster(GetClusterRequest(), timeout=_TIMEOUT, metadata=(PROBE,))
     try:
         await call
     except grpc.aio.AioRpcError as error:
         # One that is cut off refuses a user whom it has not heard of; one that was demoted refuses everybody.
-        is_silent = error.code() in _SILENCE and not has_trailer(error.trailing_metadata(), ANSWERED_KEY)
-        return None if is_silent else False
+        is_unreachable = error.code() in _UNREACHABLE_CODES and not has_trailer(error.trailing_metadata(), ANSWERED_KEY)
+        return None if is_unreachable else False
     return not stale_reason(await call.trailing_metadata())
 
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from flota.v1.users_pb2_grpc import UsersAsyncStub
 
 # Seconds for each call.
-_PATIENCE = 5.0
+_TIMEOUT = 5.0
 # Seconds before its end from which a certificate that cannot be renewed is warned of.
 _WARNING = 14 * 86400
 
@@ -35,7 +35,7 @@ async def keep_current(users: UsersAsyncStub, target: Target, own: Credentials, 
 
     try:
         request = GetCallerRequest(certificate=own.certificate)
-        answer = await users.GetCaller(request, timeout=_PATIENCE)
+        answer = await users.GetCaller(request, timeout=_TIMEOUT)
     except grpc.aio.AioRpcError:
         # The command's own calls report it; managers of earlier releases renew nothing.
         return False
@@ -64,7 +64,7 @@ async def _renew(users: UsersAsyncStub, target: Target, own: Credentials) -> Non
     from flota.v1.users_pb2 import RenewCertificateRequest
 
     request = RenewCertificateRequest(csr=request_for(own.key))
-    answer = await users.RenewCertificate(request, timeout=_PATIENCE)
+    answer = await users.RenewCertificate(request, timeout=_TIMEOUT)
     contexts.replace_file(target.certificates / "ca.pem", answer.root)
     contexts.replace_file(target.certificates / "cert.pem", answer.certificate)
 

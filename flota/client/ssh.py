@@ -90,7 +90,7 @@ class _Link:
         if self._missed is not None:
             self._missed = 0
 
-    async def until_silent(self) -> None:
+    async def until_unreachable(self) -> None:
         """Counts beats, not time: this process may be stopped, or wait for a pager."""
         while self._missed is None or self._missed < _MISSED_BEATS:
             await asyncio.sleep(BEAT_SECONDS)
@@ -189,7 +189,7 @@ class Tunnel:
         try:
             link = link or await self._dial(may_ask=False)
             both = _copy(reader, link.writer), _copy(link.reader, writer, link.hear)
-            copies += map(asyncio.create_task, (*both, link.until_silent()))
+            copies += map(asyncio.create_task, (*both, link.until_unreachable()))
             await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
         except Unavailable:
             # gRPC sees the closed connection, fails its calls, and connects again.

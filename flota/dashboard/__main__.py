@@ -21,7 +21,7 @@ from flota.dashboard.listening import serve_people
 from flota.rpc.auth.identity import Identity
 
 # Seconds between checks for a replaced identity.
-_LOOK_SECONDS = 30.0
+_POLL_INTERVAL = 30.0
 
 
 async def _until_input_ends(identity: Identity, served_version: tuple[int, ...]) -> None:
@@ -34,7 +34,7 @@ async def _until_input_ends(identity: Identity, served_version: tuple[int, ...])
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     while True:
         with suppress(TimeoutError):
-            if not await asyncio.wait_for(lines.read(1 << 16), _LOOK_SECONDS):
+            if not await asyncio.wait_for(lines.read(1 << 16), _POLL_INTERVAL):
                 return
         identity.reload()
         if identity.version != served_version:

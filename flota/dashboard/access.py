@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 LINK_SECONDS = 600.0
 # Seconds until an idle session expires.
 IDLE_SECONDS = 24 * 3600.0
-_MOST_SESSIONS = 32
-_MOST_LINKS = 8
-_MOST_PAGES = 8
+_MAX_SESSIONS = 32
+_MAX_LINKS = 8
+_MAX_PAGES = 8
 
 
 @dataclass
@@ -53,7 +53,7 @@ class Visitor:
 
     def new_page(self) -> str:
         """An id for a page that is about to be rendered. Only the newest few are kept."""
-        while len(self.pages) >= _MOST_PAGES:
+        while len(self.pages) >= _MAX_PAGES:
             del self.pages[next(iter(self.pages))]
         return secrets.token_urlsafe(9)
 
@@ -80,7 +80,7 @@ class Visitors:
         """Create a one-time login token."""
         word = secrets.token_urlsafe(24)
         self._links[word] = self._clock()
-        while len(self._links) > _MOST_LINKS:
+        while len(self._links) > _MAX_LINKS:
             del self._links[next(iter(self._links))]
         return word
 
@@ -92,7 +92,7 @@ class Visitors:
             return None
         cookie = secrets.token_urlsafe(32)
         self._sessions[cookie] = Visitor(seen=now)
-        while len(self._sessions) > _MOST_SESSIONS:
+        while len(self._sessions) > _MAX_SESSIONS:
             self.leave(min(self._sessions, key=lambda each: self._sessions[each].seen))
         return cookie
 

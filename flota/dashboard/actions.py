@@ -15,8 +15,8 @@ from flota.client.human import capital
 from flota.client.session import failure_of
 from flota.dashboard.pages import CLUSTER, visitor_of
 
-_MOST_JOBS = 32
-_MOST_LINES = 200
+_MAX_JOBS = 32
+_MAX_LINES = 200
 
 
 def reason_of(request: web.Request, error: ClientError | grpc.aio.AioRpcError) -> str:
@@ -59,7 +59,7 @@ class Job:
 
     def say(self, text: str, tone: str = "") -> None:
         """Add a line of output; beyond a limit the oldest are dropped."""
-        self.lines = [*self.lines[-_MOST_LINES:], (tone, text)]
+        self.lines = [*self.lines[-_MAX_LINES:], (tone, text)]
 
     def warn(self, text: str) -> None:
         """Add a warning."""
@@ -84,7 +84,7 @@ class Jobs:
         """
         job, old = Job(), self._jobs.pop(key, None)
         self._jobs[key] = job
-        while len(self._jobs) > _MOST_JOBS:
+        while len(self._jobs) > _MAX_JOBS:
             self._jobs.pop(next(iter(self._jobs)))
         task = job.task = asyncio.create_task(_run(job, old, work, touch))
         self._tasks.add(task)

@@ -72,8 +72,8 @@ def addresses(service: Service, listing: ListRoutesResponse, now: float) -> list
         certificate = certificate_for(listing, route.host) if has_tls else None
         is_page = route.host and not route.host.startswith("*") and route.protocol not in BY_SERVER_NAME
         url = f"{'https' if certificate else 'http'}://{route.host}{route.path}" if is_page else ""
-        trouble = f"closed: {closed[place]}" if place in closed else "in maintenance" if route.maintenance else ""
-        found[place] = Address(place, url, trouble, *_certificate(service, route, certificate, now))
+        problem = f"closed: {closed[place]}" if place in closed else "in maintenance" if route.maintenance else ""
+        found[place] = Address(place, url, problem, *_certificate(service, route, certificate, now))
     return list(found.values())
 
 

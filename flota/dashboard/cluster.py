@@ -41,12 +41,12 @@ if TYPE_CHECKING:
 KINDS = ("node", "service", "task", "network", "secret", "config", "cluster")
 # Seconds between requests for data that the stream does not have: the leader, reachable managers, resource usage of
 # nodes.
-_LOOK_SECONDS = 1.0
+_POLL_INTERVAL = 1.0
 # From this many nodes on, the requests are less frequent.
 _MANY_NODES = 100
 _RETRY_SECONDS = 0.3
 _CALL_SECONDS = 10.0
-_MOST_EVENTS = 200
+_MAX_EVENTS = 200
 
 
 class Tables:
@@ -176,7 +176,7 @@ class Watched:
     async def run(self) -> None:
         """Follow until cancelled."""
         async with TaskGroup() as group:
-            for each in (self._watch, self._look, self._look_at_storage, self._listen):
+            for each in (self._watch, self._poll, self._check_storage, self._listen):
                 group.create_task(lasting(functools.partial(self._again, each), f"dashboard: {each.__name__}"))
 
     async def _again(self, once: Callable[[], Any]) -> None:
@@ -251,7 +251,7 @@ class Watched:
         self.tables, self.heard = tables, time.time()
         self.touch()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Request data that is not in the store: the leader, reachable managers, resource usage of nodes."""
         while True:
             call = self.session.control.ListNodes(ListNodesRequest(with_usage=True), timeout=_CALL_SECONDS)
@@ -269,14 +269,14 @@ class Watched:
                     changed = True
             if changed:
                 self.touch()
-            await asyncio.sleep(_LOOK_SECONDS * (1 + len(answer.nodes) // _MANY_NODES))
+            await asyncio.sleep(_POLL_INTERVAL * (1 + len(answer.nodes) // _MANY_NODES))
 
-    async def _look_at_storage(self) -> None:
+    async def _check_storage(self) -> None:
         while True:
             if (storage := await read_storage(self.session)) != self.storage:
                 self.storage = storage
                 self.touch()
-            await asyncio.sleep(_LOOK_SECONDS * (2 + len(storage.homes) // _MANY_NODES))
+            await asyncio.sleep(_POLL_INTERVAL * (2 + len(storage.homes) // _MANY_NODES))
 
     async def _listen(self) -> None:
         """Keep the recent events."""
@@ -285,7 +285,7 @@ class Watched:
         told = {(event.version.index, event.id, event.action) for event in self.events}
         async for event in self.session.control.Events(request):
             if (event.version.index, event.id, event.action) not in told:
-                self.events = [*self.events[-_MOST_EVENTS:], event]
+                self.events = [*self.events[-_MAX_EVENTS:], event]
                 self.touch()
 
 

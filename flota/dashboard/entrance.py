@@ -27,12 +27,12 @@ from flota.v1.specs_pb2 import SignOnConfig
 routes = web.RouteTableDef()
 
 _SEED_SECONDS = 900
-_LONGEST_NEXT = 300
+_MAX_NEXT = 300
 # Lax, so that a link from a chat or the provider's redirect finds the session; changes need the CSRF token.
 COOKIE_FLAGS: dict[str, Any] = {"secure": True, "httponly": True, "samesite": "Lax", "path": "/"}
 # Threads of their own for the calls to the provider: anybody can begin a sign-in.
 _THREADS = web.AppKey("sign-ins", ThreadPoolExecutor)
-_MOST_THREADS = 4
+_MAX_THREADS = 4
 _USED = "This link was used already, or has expired."
 
 
@@ -43,7 +43,7 @@ def add_to(app: web.Application) -> None:
 
 
 async def _threads(app: web.Application) -> AsyncIterator[None]:
-    app[_THREADS] = ThreadPoolExecutor(_MOST_THREADS, "sign-on")
+    app[_THREADS] = ThreadPoolExecutor(_MAX_THREADS, "sign-on")
     yield
     app[_THREADS].shutdown(wait=False, cancel_futures=True)
 
@@ -110,7 +110,7 @@ async def begin_sign_on(request: web.Request) -> web.StreamResponse:
     except ClientError as error:
         return closed(request, capital(str(error)), 502)
     response = web.Response(status=303, headers={"Location": url})
-    wanted = quote(own_path(request.query.get("next", "")[:_LONGEST_NEXT]), safe="")
+    wanted = quote(own_path(request.query.get("next", "")[:_MAX_NEXT]), safe="")
     cookie = _seed_cookie(sign_on.derived(seed, "state"))
     response.set_cookie(cookie, f"{seed}.{wanted}", max_age=_SEED_SECONDS, **COOKIE_FLAGS)
     return response

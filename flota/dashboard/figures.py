@@ -29,7 +29,7 @@ FAR_STEP = 60.0
 # The series for the sum of all tasks.
 ALL = "all"
 # With more tasks than this, they have no series of their own: those of 2,000 take about 20 MB.
-_MOST_TASKS = 2000
+_MAX_TASKS = 2000
 _RETRY_SECONDS = 2.0
 
 
@@ -182,7 +182,7 @@ class Figures:
             self._before.pop(gone, None)
         self._newest[node_id] = used
         self._add(node_id, now, _sum(used.values()))
-        if sum(map(len, self._newest.values())) <= _MOST_TASKS:
+        if sum(map(len, self._newest.values())) <= _MAX_TASKS:
             for task_id, each in used.items():
                 self._add(task_id, now, each)
         if now - self._summed >= STEP or now < self._summed:

@@ -22,7 +22,7 @@ from flota.dashboard.people import PersonSession
 from flota.dashboard.serving import VISITORS, make_app
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import MANAGER_NAME
-from flota.v1.front_door import IS_CURRENT, MOST_HEADER_BYTES
+from flota.v1.front_door import IS_CURRENT, MAX_HEADER_BYTES
 from flota.v1.local_pb2 import InfoRequest
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ def _own_usage_file(session: Session) -> Path:
 async def _runner(app: web.Application) -> web.AppRunner:
     # Browsers also send the cookies that other sites have set for the whole domain, all in one header.
     runner = web.AppRunner(
-        app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0, max_field_size=MOST_HEADER_BYTES
+        app, access_log=None, handler_cancellation=True, shutdown_timeout=1.0, max_field_size=MAX_HEADER_BYTES
     )
     await runner.setup()
     return runner

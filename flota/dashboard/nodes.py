@@ -13,9 +13,9 @@ from flota.client.errors import ClientError
 from flota.client.nodes import change
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.charts import charts
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
-from flota.dashboard.services import silent_waits
-from flota.dashboard.view_models import NodePicture
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
+from flota.dashboard.services import unreachable_waits
+from flota.dashboard.view_models import NodeView
 from flota.specs.errors import BadValue
 from flota.specs.syntax.pairs import key_value
 from flota.v1.control_pb2 import GetJoinTokensRequest, RemoveNodeRequest
@@ -27,12 +27,12 @@ routes = web.RouteTableDef()
 _AVAILABILITIES = {"active": "takes tasks again", "pause": "takes no new tasks", "drain": "is drained"}
 
 
-def find(request: web.Request) -> NodePicture:
+def find(request: web.Request) -> NodeView:
     """The node in the URL. Raises HTTPNotFound."""
     wanted = request.match_info["name"]
     tables = request.app[CLUSTER].tables
-    request.app[PICTURES].services(tables)
-    for node in request.app[PICTURES].nodes(tables):
+    request.app[VIEWS].services(tables)
+    for node in request.app[VIEWS].nodes(tables):
         if wanted in (node.id, node.name):
             return node
     raise web.HTTPNotFound(text=f"No node is called {wanted}.")
@@ -44,8 +44,8 @@ async def nodes(request: web.Request) -> web.StreamResponse:
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        app[PICTURES].services(app[CLUSTER].tables)
-        return {"nodes": app[PICTURES].nodes(app[CLUSTER].tables)}
+        app[VIEWS].services(app[CLUSTER].tables)
+        return {"nodes": app[VIEWS].nodes(app[CLUSTER].tables)}
 
     return await show(request, "nodes.html", make)
 
@@ -65,7 +65,7 @@ async def node(request: web.Request) -> web.StreamResponse:
             "far": far,
             "status": app[CLUSTER].tables.nodes[found.id].status.message,
             "homes": sorted(home.name for home in app[CLUSTER].storage.homes if home.node_id == found.id),
-            "waits": await silent_waits(request, found.cells),
+            "waits": await unreachable_waits(request, found.cells),
         }
 
     return await show(request, "node.html", make)

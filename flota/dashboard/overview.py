@@ -14,11 +14,11 @@ from flota.client.summaries import display_name
 from flota.dashboard.charts import charts
 from flota.dashboard.cluster import Tables
 from flota.dashboard.figures import ALL
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, TEMPLATES, segment, show, visitor_of
+from flota.dashboard.pages import CLUSTER, FIGURES, TEMPLATES, VIEWS, segment, show, visitor_of
 from flota.dashboard.storage import Storage, following
-from flota.dashboard.view_models import NodePicture, ServicePicture, summarize
+from flota.dashboard.view_models import NodeView, ServiceView, summarize
+from flota.specs.volumes.backup_status import problem
 from flota.specs.volumes.backup_status import state as backup_state
-from flota.specs.volumes.backup_status import trouble
 from flota.v1.stack_records import is_record
 from flota.v1.store_pb2 import SwarmEvent
 from flota.v1.task_states import is_wanted
@@ -26,12 +26,12 @@ from flota.v1.task_states import is_wanted
 routes = web.RouteTableDef()
 
 # Above this many tasks or nodes, a node is a bar instead of its tasks.
-_MOST_CELLS = 1500
-_MOST_TILES = 120
-_MOST_EVENTS = 8
-_MOST_FOUND = 30
+_MAX_CELLS = 1500
+_MAX_TILES = 120
+_MAX_EVENTS = 8
+_MAX_FOUND = 30
 # In the order of a bar, from the left.
-LOOKS = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent", "leaving", "done")
+STYLES = ("ok", "new", "old", "unready", "starting", "waiting", "bad", "silent", "leaving", "done")
 
 
 @routes.get("/")
@@ -42,8 +42,8 @@ async def overview(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         tables, rights = app[CLUSTER].tables, visitor_of(request).rights
-        services = app[PICTURES].services(tables)
-        nodes = app[PICTURES].nodes(tables)
+        services = app[VIEWS].services(tables)
+        nodes = app[VIEWS].nodes(tables)
         alerts = storage_alerts(app[CLUSTER].storage)
         return {
             "summary": summarize(services, nodes, (alert.kind for alert in alerts)),
@@ -56,14 +56,14 @@ async def overview(request: web.Request) -> web.StreamResponse:
             "bars": bars,
             "charts": charts(app[FIGURES].points(ALL, far), time.time(), far),
             "far": far,
-            "events": [told for event in reversed(app[CLUSTER].events) if (told := tell(event))][:_MOST_EVENTS],
+            "events": [told for event in reversed(app[CLUSTER].events) if (told := tell(event))][:_MAX_EVENTS],
         }
 
     return await show(request, "overview.html", make)
 
 
 class Alert(NamedTuple):
-    """Something in trouble that is no service and no node."""
+    """Something unhealthy that is no service and no node."""
 
     kind: str
     link: str
@@ -74,7 +74,7 @@ class Alert(NamedTuple):
 def storage_alerts(storage: Storage) -> list[Alert]:
     """Copies that are behind, backups that have failed or are overdue, and stacks that lack their newest commit."""
     behind = (home.name for home in storage.homes if home.copy_trouble)
-    backups = ((one.volume or "The swarm", backup_state(one)) for one in storage.backups if trouble(one))
+    backups = ((one.volume or "The swarm", backup_state(one)) for one in storage.backups if problem(one))
     stacks = ((name, following(one)) for name, one in sorted(storage.followed.items()))
     return [
         *(Alert("volume", "/resources/volumes", name, "copy behind") for name in behind),
@@ -83,27 +83,27 @@ def storage_alerts(storage: Storage) -> list[Alert]:
     ]
 
 
-def is_small(nodes: list[NodePicture]) -> bool:
+def is_small(nodes: list[NodeView]) -> bool:
     """Whether there are too many nodes or tasks to show a cell for each task."""
-    return len(nodes) > _MOST_TILES or sum(len(node.cells) for node in nodes) > _MOST_CELLS
+    return len(nodes) > _MAX_TILES or sum(len(node.cells) for node in nodes) > _MAX_CELLS
 
 
 class Bar(NamedTuple):
     """A segment of a bar: start and length in percent."""
 
-    look: str
+    style: str
     start: float
     length: float
 
 
-def bars(node: NodePicture, most: int) -> list[Bar]:
+def bars(node: NodeView, most: int) -> list[Bar]:
     """A node's tasks as segments, where `most` tasks fill the whole width."""
-    counts = Counter(cell.look for cell in node.cells)
+    counts = Counter(cell.style for cell in node.cells)
     made, start = [], 0.0
-    for look in LOOKS:
-        if counts[look]:
-            length = round(100 * counts[look] / max(1, most), 1)
-            made.append(Bar(look, round(start, 1), length))
+    for style in STYLES:
+        if counts[style]:
+            length = round(100 * counts[style] / max(1, most), 1)
+            made.append(Bar(style, round(start, 1), length))
             start += length
     return made
 
@@ -190,14 +190,14 @@ async def search(request: web.Request) -> web.StreamResponse:
     # A URL is pasted with its scheme.
     words = [word.rpartition("://")[2].rstrip("/") or word for word in request.query.get("q", "").lower().split()]
     app = request.app
-    services = app[PICTURES].services(app[CLUSTER].tables)
-    nodes = app[PICTURES].nodes(app[CLUSTER].tables)
+    services = app[VIEWS].services(app[CLUSTER].tables)
+    nodes = app[VIEWS].nodes(app[CLUSTER].tables)
     found = find(words, app[CLUSTER].tables, services, nodes)
-    text = app[TEMPLATES].get_template("found.html").render(found=found[:_MOST_FOUND], more=len(found) - _MOST_FOUND)
+    text = app[TEMPLATES].get_template("found.html").render(found=found[:_MAX_FOUND], more=len(found) - _MAX_FOUND)
     return web.Response(text=text, content_type="text/html")
 
 
-def find(words: list[str], tables: Tables, services: list[ServicePicture], nodes: list[NodePicture]) -> list[Found]:
+def find(words: list[str], tables: Tables, services: list[ServiceView], nodes: list[NodeView]) -> list[Found]:
     """Objects with all words in their names; those that begin with the first word come first."""
     stacks = sorted({service.stack for service in services if service.stack}, key=natural)
     all_of_them = [

@@ -33,7 +33,7 @@ from flota.dashboard.access import Visitor
 from flota.dashboard.charts import size
 from flota.dashboard.cluster import Watched
 from flota.dashboard.figures import Figures
-from flota.dashboard.view_models import Pictures
+from flota.dashboard.view_models import Views
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 CLUSTER = web.AppKey("cluster", Watched)
 FIGURES = web.AppKey("figures", Figures)
-PICTURES = web.AppKey("pictures", Pictures)
+VIEWS = web.AppKey("views", Views)
 VISITOR = web.RequestKey("visitor", Visitor)
 THEMES = ("light", "dark")
 # Minimum seconds between two updates of a page: faster ones could not be seen, and an update of a hundred tasks does
@@ -260,7 +260,7 @@ def _without_marks(text: str) -> str:
 
 
 # Limits of open streams, of all sessions and of one user's: each costs some work for every change.
-_MOST_STREAMS, _MOST_OF_USER = 64, 16
+_MAX_STREAMS, _MAX_OF_USER = 64, 16
 _open: Counter[str] = Counter()
 
 
@@ -268,10 +268,10 @@ _open: Counter[str] = Counter()
 def open_stream(request: web.Request) -> Iterator[web.StreamResponse]:
     """Open an event stream. Raises HTTPTooManyRequests."""
     user = visitor_of(request).name
-    if _open.total() >= _MOST_STREAMS:
-        raise web.HTTPTooManyRequests(text=f"{_MOST_STREAMS} pages are open already: close some")
-    if user and _open[user] >= _MOST_OF_USER:
-        raise web.HTTPTooManyRequests(text=f"{user} has {_MOST_OF_USER} pages open already: close some")
+    if _open.total() >= _MAX_STREAMS:
+        raise web.HTTPTooManyRequests(text=f"{_MAX_STREAMS} pages are open already: close some")
+    if user and _open[user] >= _MAX_OF_USER:
+        raise web.HTTPTooManyRequests(text=f"{user} has {_MAX_OF_USER} pages open already: close some")
     _open[user] += 1
     try:
         yield web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})

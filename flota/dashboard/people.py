@@ -37,9 +37,9 @@ if TYPE_CHECKING:
 # Browsers accept a cookie of this name only from the host itself, not from a service under the same domain.
 SESSION_COOKIE = "__Host-flota"
 _TOKEN = re.compile(r"[\w-]{16,128}", re.ASCII)
-_MOST = 256
+_MAX_ENTRIES = 256
 # Of tokens at a time: anybody can send one, and the leader answers.
-_MOST_LOOKUPS = 8
+_MAX_LOOKUPS = 8
 _CALL_SECONDS = 10.0
 _CHECK_SECONDS = 2.0
 # Where the HTTP request that is being answered comes from, for the audit log.
@@ -83,7 +83,7 @@ class People:
         self._cluster = cluster
         self._connect = connect
         self._known: dict[tuple[str, str], Visitor] = {}
-        self._lookups = asyncio.Semaphore(_MOST_LOOKUPS)
+        self._lookups = asyncio.Semaphore(_MAX_LOOKUPS)
 
     def is_relayed(self, request: web.Request) -> bool:
         """Whether the request comes from the front door of one of the cluster's nodes (flota/door/relay.py)."""
@@ -152,7 +152,7 @@ class People:
                 # The same on every manager, so that a form outlives the one that rendered it.
                 visitor.csrf = hmac.new(token.encode(), b"csrf", "sha256").hexdigest()
         self._known[key] = visitor
-        if len(self._known) > _MOST:
+        if len(self._known) > _MAX_ENTRIES:
             # The least recently seen, but not one with an open shell: a user can log in any number of times.
             await self._forget(min(list(self._known)[:-1], key=lambda one: bool(self._known[one].requests)))
         return visitor

@@ -16,8 +16,8 @@ from flota.client.rollout import release_facts
 from flota.dashboard import details
 from flota.dashboard.addresses import ADDRESSES
 from flota.dashboard.charts import charts, replica_chart, request_charts
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show
-from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, silent_waits
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show
+from flota.dashboard.services import ended, facts, find, is_hook, may_edit, replicas_of, runs, unreachable_waits
 from flota.dashboard.storage import following
 from flota.dashboard.view_models import FRESH_SECONDS
 from flota.dashboard.volumes import volume_rows
@@ -28,7 +28,7 @@ routes = web.RouteTableDef()
 
 _LAST_LINES = 15
 # Seconds that the page waits for what only adds to it.
-_PATIENCE = 1.5
+_TIMEOUT = 1.5
 _SHOWN_SCALINGS = 8
 
 
@@ -45,7 +45,7 @@ async def service(request: web.Request) -> web.StreamResponse:
         found, cluster, figures, now = find(request), app[CLUSTER], app[FIGURES], time.time()
         tables = cluster.tables
         stored, tasks = tables.services[found.id], list(tables.of_service.get(found.id, {}).values())
-        spec, names = stored.spec, {node.id: node.name for node in app[PICTURES].nodes(tables)}
+        spec, names = stored.spec, {node.id: node.name for node in app[VIEWS].nodes(tables)}
         since = 0.0 if found.tone == "bad" and found.has_crashed else now - FRESH_SECONDS
         crash = details.last_crash(tasks, since, should_run=not may_end(stored))
         if found.is_scheduled and found.tone == "ok" and not stored.schedule_status.HasField("active"):
@@ -53,7 +53,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             crash = None
         if crash is not None and crash.task_id not in lines:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_PATIENCE):
+                async with asyncio.timeout(_TIMEOUT):
                     newest = await last_lines(session_of(request), crash.task_id, _LAST_LINES)
                     lines.clear()
                     lines[crash.task_id] = newest
@@ -67,7 +67,7 @@ async def service(request: web.Request) -> web.StreamResponse:
             "names": names,
             "used": {cell.id: figures.now([cell.id]) for cell in found.cells},
             "ended": ended(tasks, names),
-            "waits": await silent_waits(request, found.cells),
+            "waits": await unreachable_waits(request, found.cells),
             "crash": crash,
             "last_lines": lines.get(crash.task_id) if crash is not None else None,
             "addresses": [(one, details.figures(figures.lately(found.id, one.place))) for one in addresses],

@@ -17,8 +17,8 @@ from flota.client.services import change, restart_tasks, revisions_of, set_repli
 from flota.client.summaries import display_name
 from flota.dashboard.actions import done, field_of
 from flota.dashboard.addresses import ADDRESSES
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, session_of, show, visitor_of
-from flota.dashboard.view_models import Cell, ServicePicture
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, session_of, show, visitor_of
+from flota.dashboard.view_models import Cell, ServiceView
 from flota.specs.ownership import HOOK, HOOK_SERVICE
 from flota.specs.schedules import FAILURES, all_runs, duration_text, result_text, run_name
 from flota.stacks.plan import differences
@@ -41,18 +41,18 @@ from flota.v1.task_states import is_terminal, short_name
 
 routes = web.RouteTableDef()
 
-_MOST_ENDED = 10
+_MAX_ENDED = 10
 _CHECK_SECONDS = 2.0
-_MOST_VERDICTS = 100
+_MAX_VERDICTS = 100
 _RUN_TONES = {JobRun.STATE_RUNNING: "busy", JobRun.STATE_SUCCEEDED: "ok"}
 # The scheduler's filters, in its order.
 FILTERS = ("ready", "resources", "constraints", "platform", "host ports", "max replicas", "affinity")
 
 
-def find(request: web.Request) -> ServicePicture:
+def find(request: web.Request) -> ServiceView:
     """The service in the URL. Raises HTTPNotFound."""
     wanted = request.match_info["name"]
-    for service in request.app[PICTURES].services(request.app[CLUSTER].tables):
+    for service in request.app[VIEWS].services(request.app[CLUSTER].tables):
         if wanted in (service.name, service.id):
             return service
     raise web.HTTPNotFound(text=f"No service is called {wanted}.")
@@ -66,7 +66,7 @@ async def services(request: web.Request) -> web.StreamResponse:
     async def make() -> Mapping[str, Any]:
         await app[ADDRESSES].refresh()
         tables = app[CLUSTER].tables
-        found = sorted(app[PICTURES].services(tables), key=lambda each: each.tone != "bad")
+        found = sorted(app[VIEWS].services(tables), key=lambda each: each.tone != "bad")
         return {
             "services": visitor_of(request).rights.own_first(found, lambda each: each.stack),
             "addresses": {each.id: app[ADDRESSES].of(tables.services[each.id]) for each in found},
@@ -87,9 +87,9 @@ class Ended(NamedTuple):
     since: float
 
 
-async def silent_waits(request: web.Request, cells: Iterable[Cell]) -> dict[str, str]:
-    """What each task on a silent node waits for, by its id. Only the managers know; empty if they do not say."""
-    if ids := [cell.id for cell in cells if cell.look == "silent"][:_MOST_VERDICTS]:
+async def unreachable_waits(request: web.Request, cells: Iterable[Cell]) -> dict[str, str]:
+    """What each task on an unreachable node waits for, by its id. Only the managers know; empty if they do not say."""
+    if ids := [cell.id for cell in cells if cell.style == "silent"][:_MAX_VERDICTS]:
         with suppress(grpc.aio.AioRpcError):
             call = ListTasksRequest(filters=ListFilters(id_prefixes=ids))
             answer = await session_of(request).control.ListTasks(call, timeout=_CHECK_SECONDS)
@@ -138,7 +138,7 @@ def runs(service: Service, tasks: Any) -> list[Run]:
             seconds_of(run.started_at),
             duration_text(run, time.time()) if run.HasField("ended_at") else "",
         )
-        for run in all_runs(service.schedule_status)[:_MOST_ENDED]
+        for run in all_runs(service.schedule_status)[:_MAX_ENDED]
     ]
 
 
@@ -171,7 +171,7 @@ def ended(tasks: Any, names: Mapping[str, str]) -> list[Ended]:
             task.status.error or (task.decisions[-1].text if task.decisions else task.status.message),
             seconds_of(task.status.timestamp),
         )
-        for task in over[:_MOST_ENDED]
+        for task in over[:_MAX_ENDED]
     ]
 
 
@@ -245,7 +245,7 @@ def question(title: str, text: str, verdicts: list[NodeVerdict], more: int) -> Q
     for name in known:
         standing = [row for row in standing if name not in row.refusals]
         left.append((name, len(standing)))
-    return Question(title, text, rows[:_MOST_VERDICTS], left, more + max(0, len(rows) - _MOST_VERDICTS))
+    return Question(title, text, rows[:_MAX_VERDICTS], left, more + max(0, len(rows) - _MAX_VERDICTS))
 
 
 @routes.get("/services/{name}/placement")

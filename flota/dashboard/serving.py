@@ -48,8 +48,8 @@ from flota.dashboard.figures import STEP, Figures
 from flota.dashboard.pages import (
     CLUSTER,
     FIGURES,
-    PICTURES,
     TEMPLATES,
+    VIEWS,
     VISITOR,
     environment,
     prepare,
@@ -57,7 +57,7 @@ from flota.dashboard.pages import (
 )
 from flota.dashboard.people import PEOPLE, SESSION_COOKIE, People
 from flota.dashboard.rights import Rights
-from flota.dashboard.view_models import Pictures
+from flota.dashboard.view_models import Views
 from flota.specs.dashboard import host_of
 from flota.v1.enums import settle_enums
 from flota.v1.users_pb2 import GetCallerRequest
@@ -72,7 +72,7 @@ COOKIE = web.AppKey("cookie", str)
 _HOSTS: web.AppKey[frozenset[str]] = web.AppKey("hosts", frozenset)
 _USAGE: web.AppKey[Path | None] = web.AppKey("usage")
 # Limit of a request body: the largest one is a stack's file.
-_MOST_BYTES = 4 << 20
+_MAX_BYTES = 4 << 20
 _FORGET_SECONDS = 60.0
 _FIRST_STATE_SECONDS = 5.0
 _THIS_MACHINE = ("127.0.0.1", "localhost", "[::1]")
@@ -106,7 +106,7 @@ def make_app(
 
     On a manager, `connect` makes the client of a user's name and serial number. `usage` is the charts' file.
     """
-    app = web.Application(middlewares=[_explain, _guard], client_max_size=_MOST_BYTES)
+    app = web.Application(middlewares=[_explain, _guard], client_max_size=_MAX_BYTES)
     app[VISITORS] = Visitors()
     # Browsers send a host's cookies to all its ports: each dashboard has its own cookie name.
     app[COOKIE] = f"flota-{port}"
@@ -117,7 +117,7 @@ def make_app(
     app[PEOPLE] = People(app[CLUSTER], connect) if connect is not None else None
     app[ADDRESSES] = Addresses(app[CLUSTER])
     app[FIGURES] = Figures(session)
-    app[PICTURES] = Pictures()
+    app[VIEWS] = Views()
     app[JOBS] = Jobs()
     app.on_response_prepare.append(_add_headers)
     app.cleanup_ctx.append(_work)
@@ -167,21 +167,21 @@ async def _work(app: web.Application) -> AsyncIterator[None]:
         while True:
             await asyncio.sleep(STEP - time.time() % STEP)
             if not cluster.trouble:
-                for service in app[PICTURES].services(cluster.tables):
+                for service in app[VIEWS].services(cluster.tables):
                     figures.take_replicas(service.id, service.running, bool(service.routes), time.time())
 
-    async def picture() -> None:
+    async def view() -> None:
         """Create the views before the first visitor asks for them: those of 20,000 tasks take a while."""
         async for _ in cluster.changes(_FORGET_SECONDS):
             if cluster.known:
-                app[PICTURES].services(cluster.tables)
-                app[PICTURES].nodes(cluster.tables)
+                app[VIEWS].services(cluster.tables)
+                app[VIEWS].nodes(cluster.tables)
                 return
 
     runs: dict[str, Callable[[], Awaitable[None]]] = {
         "cluster": cluster.run,
         "prepare": prepare,
-        "picture": picture,
+        "view": view,
         "figures": lambda: figures.run(service_of),
         "forget": forget,
         "count": count,
@@ -260,7 +260,7 @@ async def _explain(request: web.Request, handler: Handler) -> web.StreamResponse
             return _failed(request, 403, "You may not see this", text, await unsent(request))
         return _failed(request, 502, "The cluster did not answer", text, await unsent(request))
     except web.HTTPRequestEntityTooLarge:
-        why = f"Nothing was changed. A form may have {_MOST_BYTES >> 20} MiB at most, its files included."
+        why = f"Nothing was changed. A form may have {_MAX_BYTES >> 20} MiB at most, its files included."
         return _failed(request, 413, "That is too large", why)
     except web.HTTPClientError as error:
         title = "There is no such thing" if error.status == 404 else "That was refused"

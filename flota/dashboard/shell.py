@@ -14,7 +14,7 @@ from aiohttp import WSMsgType, web
 from flota.client.human import seconds_of, short_image
 from flota.client.summaries import display_name, state_word_of, waiting_note
 from flota.dashboard.charts import charts
-from flota.dashboard.pages import CLUSTER, FIGURES, PICTURES, require, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, FIGURES, VIEWS, require, session_of, show, visitor_of
 from flota.v1.objects_pb2 import Task
 from flota.v1.task_states import is_terminal
 from flota.v1.tasks_pb2 import ExecRequest, ExecStart, TerminalSize
@@ -24,8 +24,8 @@ routes = web.RouteTableDef()
 
 # Starts the best shell in the image.
 _SHELL = ("sh", "-c", "for shell in bash ash sh; do command -v $shell >/dev/null && exec $shell; done; exec sh")
-_MOST_TYPED = 1 << 20
-_MOST_ROWS, _MOST_COLUMNS = 1000, 2000
+_MAX_TYPED = 1 << 20
+_MAX_ROWS, _MAX_COLUMNS = 1000, 2000
 
 
 def find(request: web.Request) -> Task:
@@ -44,7 +44,7 @@ async def task(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         found = find(request)
-        nodes = {node.id: node.name for node in app[PICTURES].nodes(app[CLUSTER].tables)}
+        nodes = {node.id: node.name for node in app[VIEWS].nodes(app[CLUSTER].tables)}
         return {
             "task": found,
             "name": display_name(found) if found.slot else found.service_annotations.name,
@@ -80,7 +80,7 @@ async def shell(request: web.Request) -> web.StreamResponse:
 async def terminal(request: web.Request) -> web.StreamResponse:
     """The terminal's web socket: binary messages are input and output, text messages a new size or the exit."""
     found = find(request)
-    socket = web.WebSocketResponse(heartbeat=20, max_msg_size=_MOST_TYPED)
+    socket = web.WebSocketResponse(heartbeat=20, max_msg_size=_MAX_TYPED)
     await socket.prepare(request)
     call = session_of(request).tasks.Exec()
     start = ExecStart(task=found.id, command=_SHELL, tty=True, stdin=True, env=["TERM=xterm-256color"])
@@ -111,7 +111,7 @@ def size_of(text: str) -> TerminalSize | None:
         return None
     if not (isinstance(rows, int) and isinstance(columns, int)):
         return None
-    if not (0 < rows <= _MOST_ROWS and 0 < columns <= _MOST_COLUMNS):
+    if not (0 < rows <= _MAX_ROWS and 0 < columns <= _MAX_COLUMNS):
         return None
     return TerminalSize(rows=rows, columns=columns)
 

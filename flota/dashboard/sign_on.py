@@ -34,7 +34,7 @@ _TIMEOUT = 10.0
 _LEEWAY = 120
 # Only those that the provider's public keys verify.
 _ALGORITHMS = [f"{family}{bits}" for family in ("RS", "PS", "ES") for bits in (256, 384, 512)] + ["EdDSA", "Ed25519"]
-_LONGEST_HEADER = 16 << 10
+_MAX_HEADER = 16 << 10
 _ENDPOINTS = ("authorization_endpoint", "token_endpoint", "jwks_uri")
 
 
@@ -83,7 +83,7 @@ def verified(config: SignOnConfig, token: Mapping[str, Any], keys: KeySet, nonce
         raise ValueError("its answer has no ID token")
     # Parameters of the header that are not understood are ignored (RFC 7515, 4), and it may have a certificate chain.
     registry = JWSRegistry(algorithms=_ALGORITHMS, strict_check_header=False)
-    registry.max_header_length = _LONGEST_HEADER
+    registry.max_header_length = _MAX_HEADER
     decoded = jwt.decode(token["id_token"], keys, registry=registry)
     claims = CodeIDToken(
         decoded.claims,

@@ -21,9 +21,9 @@ from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import find_revision, history, inventory
 from flota.client.stacks.reporting import Options, Reporter
 from flota.dashboard.actions import JOBS, Job, done, field_of, reason_of
-from flota.dashboard.pages import CLUSTER, PICTURES, require, segment, session_of, show, visitor_of
+from flota.dashboard.pages import CLUSTER, VIEWS, require, segment, session_of, show, visitor_of
 from flota.dashboard.storage import following
-from flota.dashboard.view_models import ServicePicture
+from flota.dashboard.view_models import ServiceView
 from flota.specs.dashboard import host_of
 from flota.specs.errors import BadValue
 from flota.stacks.compose.files import without_files
@@ -51,7 +51,7 @@ EXAMPLE = """services:
 """
 
 
-def grouped(services: list[ServicePicture], followed_names: Iterable[str]) -> list[tuple[str, list[ServicePicture]]]:
+def grouped(services: list[ServiceView], followed_names: Iterable[str]) -> list[tuple[str, list[ServiceView]]]:
     """Services by their stacks. A followed stack has none until a commit has been deployed."""
     names = sorted({*followed_names, *(service.stack for service in services if service.stack)}, key=natural)
     return [(name, [service for service in services if service.stack == name]) for name in names]
@@ -63,7 +63,7 @@ async def stacks(request: web.Request) -> web.StreamResponse:
     app = request.app
 
     async def make() -> Mapping[str, Any]:
-        found = grouped(app[PICTURES].services(app[CLUSTER].tables), app[CLUSTER].storage.followed)
+        found = grouped(app[VIEWS].services(app[CLUSTER].tables), app[CLUSTER].storage.followed)
         return {
             "stacks": visitor_of(request).rights.own_first(found, lambda each: each[0]),
             "git": {name: following(one) for name, one in app[CLUSTER].storage.followed.items()},
@@ -79,7 +79,7 @@ async def stack(request: web.Request) -> web.StreamResponse:
 
     async def make() -> Mapping[str, Any]:
         job = app[JOBS].of(f"stack {name}")
-        services = [each for each in app[PICTURES].services(app[CLUSTER].tables) if each.stack == name]
+        services = [each for each in app[VIEWS].services(app[CLUSTER].tables) if each.stack == name]
         from_git = (await followed(session_of(request))).get(name)
         if not services and job is None and from_git is None:
             raise web.HTTPNotFound(text=f"No stack is called {name}.")

@@ -24,7 +24,7 @@ from flota.v1.logs_pb2 import LogMessage, LogOptions, LogSelector, LogStream
 routes = web.RouteTableDef()
 
 # Limit of buffered lines, before backpressure.
-_MOST_WAITING = 500
+_MAX_WAITING = 500
 _LONGEST = 4000
 _TAIL = 100
 _SINCE = {"15m": 900, "1h": 3600, "24h": 86400}
@@ -60,7 +60,7 @@ class Reader(LineSink):
         task, node = self._task_names.get(context.task_id, (context.task_id[:12], context.node_id[:12]))
         stream = "err" if message.stream == LogStream.LOG_STREAM_STDERR else "out"
         self.lines.append((seconds_of(message.timestamp), task, node, stream, text))
-        if len(self.lines) >= _MOST_WAITING:
+        if len(self.lines) >= _MAX_WAITING:
             self._room.clear()
             self.news.set()
 

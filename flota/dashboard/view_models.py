@@ -21,7 +21,7 @@ from flota.specs.services.service_tasks import at_rest, is_asleep, is_outdated, 
 from flota.stacks.translation.names import NAMESPACE
 from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_set_aside, is_terminal, is_wanted
+from flota.v1.task_states import is_presumed_lost, is_terminal, is_wanted
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, TaskState, UpdateStatus
 
 if TYPE_CHECKING:
@@ -50,19 +50,19 @@ class Cell:
     name: str
     # ok, new (runs what an update brings), old (waits for its replacement), starting, unready, bad, leaving,
     # silent (on a node that is down)
-    look: str
+    style: str
     state: str
     hue: int
     service: str
     node: str
     note: str
-    # Time of its last change of state, or of its silent node's last word, in seconds since 1970.
+    # Time of its last change of state, or of its unreachable node's last word, in seconds since 1970.
     since: float
     wanted: bool
 
 
 @dataclass(frozen=True)
-class ServicePicture:
+class ServiceView:
     """One service."""
 
     id: str
@@ -87,13 +87,13 @@ class ServicePicture:
     running: int = 0
     # Hosts and paths of its routes.
     routes: tuple[str, ...] = ()
-    # Whether the trouble is that of a task that failed, and not of one that waits.
+    # Whether the problem is that of a task that failed, and not of one that waits.
     has_crashed: bool = False
     is_scheduled: bool = False
 
 
 @dataclass(frozen=True)
-class NodePicture:
+class NodeView:
     """One node with what runs there."""
 
     id: str
@@ -117,22 +117,22 @@ class NodePicture:
 
     @property
     def counts(self) -> dict[str, int]:
-        """The number of tasks for each look."""
+        """The number of tasks for each poll."""
         counts: dict[str, int] = {}
         for cell in self.cells:
-            counts[cell.look] = counts.get(cell.look, 0) + 1
+            counts[cell.style] = counts.get(cell.style, 0) + 1
         return counts
 
 
 @dataclass
-class Pictures:
+class Views:
     """All views, each cached until its objects change."""
 
-    _services: dict[str, tuple[object, ServicePicture]] = field(default_factory=dict)
-    _nodes: dict[str, tuple[object, NodePicture]] = field(default_factory=dict)
+    _services: dict[str, tuple[object, ServiceView]] = field(default_factory=dict)
+    _nodes: dict[str, tuple[object, NodeView]] = field(default_factory=dict)
     _hues: dict[str, int] = field(default_factory=dict)
 
-    def services(self, tables: Tables) -> list[ServicePicture]:
+    def services(self, tables: Tables) -> list[ServiceView]:
         """By name."""
         self._choose_hues(tables)
         places = hash(tuple((node.id, node.status.state, node.spec.availability) for node in tables.nodes.values()))
@@ -144,12 +144,12 @@ class Pictures:
             kept = self._services.get(service.id)
             if kept is None or kept[0] != mark:
                 tasks = tables.of_service.get(service.id, {}).values()
-                kept = mark, picture_service(service, tasks, tables.nodes, self._hues.get(service.id, 0))
+                kept = mark, view_service(service, tasks, tables.nodes, self._hues.get(service.id, 0))
             made[service.id] = kept
         self._services = made
         return sorted((each for _, each in made.values()), key=lambda each: natural(each.name))
 
-    def nodes(self, tables: Tables) -> list[NodePicture]:
+    def nodes(self, tables: Tables) -> list[NodeView]:
         """Managers first, then by name. Needs the services' views, for their colours."""
         made = {}
         cells: dict[str, list[Cell]] = {}
@@ -162,7 +162,7 @@ class Pictures:
             mark = (tables.moved[node.id], own)
             kept = self._nodes.get(node.id)
             if kept is None or kept[0] != mark:
-                kept = mark, picture_node(node, own)
+                kept = mark, view_node(node, own)
             made[node.id] = kept
         self._nodes = made
         return sorted(
@@ -188,7 +188,7 @@ class Pictures:
                 used[hue] += 1
 
 
-def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node], hue: int) -> ServicePicture:
+def view_service(service: Service, tasks: Iterable[Task], nodes: dict[str, Node], hue: int) -> ServiceView:
     """The view of a service."""
     tasks = list(tasks)
     # Requested and automatic rollbacks have the same state; the update's message distinguishes them.
@@ -203,17 +203,17 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
         for task in sorted(tasks, key=lambda each: natural(display_name(each)))
         if task.id in rests or not is_terminal(task)
     )
-    running = sum(cell.look in ("ok", "new", "old", "unready") and cell.wanted for cell in cells)
+    running = sum(cell.style in ("ok", "new", "old", "unready") and cell.wanted for cell in cells)
     spec = service.spec
-    silent = next((f"node {_name(nodes, cell.node)} is silent" for cell in cells if cell.look == "silent"), "")
-    trouble = _trouble(service, tasks, progress.failure) or silent
-    is_waiting = bool(service.waits_for) or any(cell.look == "waiting" and cell.note for cell in cells)
+    unreachable = next((f"node {_name(nodes, cell.node)} is silent" for cell in cells if cell.style == "silent"), "")
+    problem = _problem(service, tasks, progress.failure) or unreachable
+    is_waiting = bool(service.waits_for) or any(cell.style == "waiting" and cell.note for cell in cells)
     if spec.stopped:
         tone, words = "off", "Stopped"
     elif is_asleep(service):
         tone, words = "off", "Asleep"
     elif is_scheduled(service):
-        tone, words, trouble = _schedule_state(service, trouble)
+        tone, words, problem = _schedule_state(service, problem)
     elif updating:
         rolling = service.update_status.state == UpdateStatus.STATE_ROLLBACK_STARTED
         tone, words = "busy", f"{'Rolling back' if rolling else 'Updating'}, {progress.done} of {progress.wanted}"
@@ -223,11 +223,11 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
     elif service.update_status.state in (UpdateStatus.STATE_PAUSED, UpdateStatus.STATE_ROLLBACK_PAUSED):
         tone, words = "bad", "Update paused"
     elif running < progress.wanted:
-        tone = "bad" if trouble else "busy"
+        tone = "bad" if problem else "busy"
         words = f"{running} of {progress.wanted} running"
     else:
         tone, words = "ok", "Running" if progress.wanted else "Nothing to run"
-    return ServicePicture(
+    return ServiceView(
         id=service.id,
         name=spec.annotations.name,
         stack=spec.annotations.labels.get(NAMESPACE, ""),
@@ -238,7 +238,7 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
         wanted=progress.wanted,
         tone=tone,
         words=words,
-        trouble=trouble if tone in ("bad", "busy") else "",
+        trouble=problem if tone in ("bad", "busy") else "",
         updating=updating,
         updated=progress.done,
         hue=hue,
@@ -250,16 +250,16 @@ def picture_service(service: Service, tasks: Iterable[Task], nodes: dict[str, No
     )
 
 
-def _schedule_state(service: Service, trouble: str) -> tuple[str, str, str]:
-    """Tone, words and trouble of a scheduled job."""
+def _schedule_state(service: Service, problem: str) -> tuple[str, str, str]:
+    """Tone, words and problem of a scheduled job."""
     status = service.schedule_status
     last = last_result(status)
     if last is not None and last.state in FAILURES:
         return "bad", f"Last run {state_word(last)}", last.message
-    return "ok", "Running" if status.HasField("active") else "Scheduled", trouble
+    return "ok", "Running" if status.HasField("active") else "Scheduled", problem
 
 
-def _trouble(service: Service, tasks: list[Task], failure: str) -> str:
+def _problem(service: Service, tasks: list[Task], failure: str) -> str:
     """The newest reason why a task does not run as it should."""
     if failure:
         return failure
@@ -283,33 +283,35 @@ def _trouble(service: Service, tasks: list[Task], failure: str) -> str:
 def _cell(service: Service, task: Task, nodes: Mapping[str, Node], hue: int, updating: bool, rests: bool) -> Cell:
     state = task.status.state
     if state in _FAILED:
-        look = "bad"
+        style = "bad"
     elif rests:
-        look = "done"
+        style = "done"
     elif (
-        (_is_to_run(task) or is_set_aside(task)) and task.node_id in nodes and nodes[task.node_id].status.state == _DOWN
+        (_is_to_run(task) or is_presumed_lost(task))
+        and task.node_id in nodes
+        and nodes[task.node_id].status.state == _DOWN
     ):
-        look = "silent"
+        style = "silent"
     elif not _is_to_run(task):
-        look = "leaving"
+        style = "leaving"
     elif state < _RUNNING:
-        look = "waiting" if not task.node_id else "starting"
+        style = "waiting" if not task.node_id else "starting"
     elif task.status.unready or task.status.container.unhealthy:
-        look = "unready"
+        style = "unready"
     elif updating:
-        look = "old" if is_outdated(service, task, nodes.get(task.node_id)) else "new"
+        style = "old" if is_outdated(service, task, nodes.get(task.node_id)) else "new"
     else:
-        look = "ok"
+        style = "ok"
     return Cell(
         id=task.id,
         name=display_name(task) if task.slot else f"{task.service_annotations.name}@{_name(nodes, task.node_id)}",
-        look=look,
-        state={"unready": "not ready", "silent": "node is silent"}.get(look) or state_word_of(task),
+        style=style,
+        state={"unready": "not ready", "silent": "node is silent"}.get(style) or state_word_of(task),
         hue=hue,
         service=service.spec.annotations.name,
         node=task.node_id,
-        note=task.status.error or (waiting_note(task) if look in ("starting", "waiting") else ""),
-        since=seconds_of(nodes[task.node_id].status.silent_since if look == "silent" else task.status.timestamp),
+        note=task.status.error or (waiting_note(task) if style in ("starting", "waiting") else ""),
+        since=seconds_of(nodes[task.node_id].status.silent_since if style == "silent" else task.status.timestamp),
         wanted=_is_to_run(task),
     )
 
@@ -324,7 +326,7 @@ def _name(nodes: Mapping[str, Node], node_id: str) -> str:
     return (node.description.hostname if node is not None else "") or node_id[:12]
 
 
-def picture_node(node: Node, cells: tuple[Cell, ...]) -> NodePicture:
+def view_node(node: Node, cells: tuple[Cell, ...]) -> NodeView:
     """The view of a node."""
     state, usage = node.status.state, node.usage
     availability = word(NodeAvailability.Name(node.spec.availability), "NODE_AVAILABILITY_")
@@ -345,7 +347,7 @@ def picture_node(node: Node, cells: tuple[Cell, ...]) -> NodePicture:
     else:
         tone, words = "ok", "Ready"
     there = usage.memory_total > 0 and state == NodeState.NODE_STATE_READY
-    return NodePicture(
+    return NodeView(
         id=node.id,
         name=node.description.hostname or node.id[:12],
         address=node.status.address,
@@ -376,15 +378,15 @@ class Summary:
     tone: str
     title: str
     text: str
-    services: tuple[ServicePicture, ...]
-    nodes: tuple[NodePicture, ...]
+    services: tuple[ServiceView, ...]
+    nodes: tuple[NodeView, ...]
 
 
-def summarize(services: list[ServicePicture], nodes: list[NodePicture], others: Iterable[str] = ()) -> Summary:
-    """Summarize whether the user must act. `others` has the kind of each further thing in trouble."""
+def summarize(services: list[ServiceView], nodes: list[NodeView], others: Iterable[str] = ()) -> Summary:
+    """Summarize whether the user must act. `others` has the kind of each further thing unhealthy."""
     bad_services = tuple(each for each in services if each.tone == "bad")
     bad_nodes = tuple(each for each in nodes if each.tone == "bad")
-    running = sum(cell.look in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
+    running = sum(cell.style in ("ok", "new", "old", "unready") for each in services for cell in each.cells)
     text = f"{_count(running, 'task')} of {_count(len(services), 'service')} on {_count(len(nodes), 'node')}"
     busy = [each for each in services if each.tone == "busy"]
     if kinds := Counter(["service"] * len(bad_services) + ["node"] * len(bad_nodes) + list(others)):

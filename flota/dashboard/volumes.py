@@ -82,7 +82,7 @@ async def backups(request: web.Request) -> web.StreamResponse:
 
 @routes.get("/resources/backups/{id}")
 async def snapshots(request: web.Request) -> web.StreamResponse:
-    """What the target has of one volume, the newest first. Not live: each look opens the repository."""
+    """What the target has of one volume, the newest first. Not live: each poll opens the repository."""
     status = _find(request)
 
     async def make() -> Mapping[str, Any]:

@@ -20,7 +20,7 @@ from flota.rpc.auth.site_certificates import (
 )
 
 # HAProxy reads lines of 64 KiB and 2,048 words.
-_NAMES_PER_LINE, _LONGEST_LINE, _MOST_WORDS = 200, 60_000, 2000
+_NAMES_PER_LINE, _MAX_LINE, _MAX_WORDS = 200, 60_000, 2000
 _text = lru_cache(maxsize=4096)(normalized)
 
 
@@ -64,7 +64,7 @@ def crt_list(certificates: Mapping[str, bytes], now: float | None) -> list[str]:
     lines = [f"{files[one]} {part}" for one, names in hosts.items() for part in _in_lines(names)]
     for name in (name for name in chosen if name.startswith("*")):
         words = " ".join([name, *excluded[name]])
-        fits = len(words) <= _LONGEST_LINE and len(excluded[name]) <= _MOST_WORDS
+        fits = len(words) <= _MAX_LINE and len(excluded[name]) <= _MAX_WORDS
         lines += [f"{files[one]} {words if fits else name}" for one in chosen[name] if fits or is_valid(one, now)]
     return lines
 

@@ -20,7 +20,7 @@ from flota.door.certificates import crt_list, is_covered, names_of, usable
 from flota.door.files import Files, digest
 from flota.door.frontends import ASKING, asking, frontends, inner_socket, section
 from flota.door.model import State, Target
-from flota.door.relay import MOST_CONNECTIONS, RELAY
+from flota.door.relay import MAX_CONNECTIONS, RELAY
 from flota.door.servers import INNER
 from flota.door.steps import SECURE, Steps, auth_backend, clients
 from flota.v1.front_door import BY_SERVER_NAME, DASHBOARD, USUAL_PORT, place_of
@@ -43,7 +43,7 @@ _DASHBOARD_BACKEND = (
     f"http-request redirect scheme https code 308 unless {SECURE}",
     "http-request disable-l7-retry unless { method GET HEAD }",
     "option http-server-close",
-    f"server {INNER} abns@{RELAY} maxconn {MOST_CONNECTIONS}",
+    f"server {INNER} abns@{RELAY} maxconn {MAX_CONNECTIONS}",
 )
 _HEAD = """\
 # Written by flota; changes are lost.

@@ -167,17 +167,17 @@ class Door:
                     await self._wake.wait()
             self._reconciling = True
             self._wake.clear()
-            trouble = "" if self._has_complete_set else self.trouble
+            problem = "" if self._has_complete_set else self.trouble
             try:
                 await self._reconcile()
             except (HAProxyError, OSError) as error:
-                trouble = str(error)
+                problem = str(error)
             finally:
                 self._reconciling = False
                 self._rounds += 1
                 async with self._round_ended:
                     self._round_ended.notify_all()
-            self._report(trouble)
+            self._report(problem)
 
     @property
     def metrics(self) -> DoorMetrics:
@@ -276,9 +276,9 @@ class Door:
             if target.sleep_after or place.task_id in target.own
         )
         own = {task_id for target in targets for task_id in target.own}
-        silent = {place.task_id: place.port for place in self._probes.silent if place.task_id in own}
-        if silent != self.silent_ports:
-            self.silent_ports = silent
+        unreachable = {place.task_id: place.port for place in self._probes.silent if place.task_id in own}
+        if unreachable != self.silent_ports:
+            self.silent_ports = unreachable
             self._on_change()
 
     async def _maintain_log(self, state: State) -> None:
@@ -297,12 +297,12 @@ class Door:
                 await asyncio.to_thread(self.access_log.rotate)
         self._log_is_clear = not logged
 
-    def _report(self, trouble: str) -> None:
-        if trouble != self.trouble:
-            self.trouble = trouble
+    def _report(self, problem: str) -> None:
+        if problem != self.trouble:
+            self.trouble = problem
             self._on_change()
         # Without a route it is no problem yet: managers report it when a route is created.
-        logged = trouble if self._has_routes else ""
+        logged = problem if self._has_routes else ""
         if logged != self._logged:
             self._logged = logged
             (_log.warning if logged else _log.info)("front door", trouble=logged)

@@ -14,7 +14,7 @@ from flota.door.files import Files, digest
 from flota.door.lookup import Lookup
 from flota.door.model import State, Target
 from flota.door.steps import clients
-from flota.v1.front_door import BY_SERVER_NAME, MOST_FORWARDED
+from flota.v1.front_door import BY_SERVER_NAME, MAX_FORWARDED
 from flota.v1.route_order import resolution_of, router_order
 from flota.v1.routes_pb2 import HttpRoute, RouteStep
 
@@ -88,7 +88,7 @@ def _entries(trusted: str) -> list[str]:
     """Keep what a trusted proxy says in X-Forwarded-For for allow lists with a strategy of their own (steps.py)."""
     return [
         f"http-request set-var(txn.entry{n}) req.hdr_ip(x-forwarded-for,-{n}) if {trusted}"
-        for n in range(1, MOST_FORWARDED + 1)
+        for n in range(1, MAX_FORWARDED + 1)
     ]
 
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
 # Seconds between probes: the first, later ones, and those of endpoints that were reported; and before a report.
-_FIRST_PAUSE, _LATER_PAUSE, _SILENT_PAUSE, REPORT_AFTER = 0.01, 0.5, 2.0, 10.0
+_FIRST_PAUSE, _LATER_PAUSE, _UNREACHABLE_PAUSE, REPORT_AFTER = 0.01, 0.5, 2.0, 10.0
 _LIMIT = 1.0
 
 # Runs a function in HAProxy's namespace, from where tasks of all nodes are reached.
@@ -59,7 +59,7 @@ class Probes:
                 self.silent.add(place)
                 self._on_change()
             await asyncio.sleep(pause)
-            pause = min(pause * 1.2, _SILENT_PAUSE if place in self.silent else _LATER_PAUSE)
+            pause = min(pause * 1.2, _UNREACHABLE_PAUSE if place in self.silent else _LATER_PAUSE)
         self.silent.discard(place)
         self.listening.add(place)
         del self._probes[place]

@@ -21,9 +21,9 @@ from flota.v1.front_door import IS_CURRENT
 _log = structlog.get_logger("door")
 # An abstract name in HAProxy's namespace.
 RELAY = "flota-dashboard"
-MOST_CONNECTIONS = 256
+MAX_CONNECTIONS = 256
 # Seconds for connecting to one manager, TLS included.
-_PATIENCE = 3.0
+_TIMEOUT = 3.0
 # Seconds between searches for a better manager, while the one that answers is cut off from the quorum.
 _SEARCH_PAUSE = 3.0
 # A manager that lost power is noticed after about ten seconds, also on an idle stream.
@@ -132,7 +132,7 @@ class Relay:
 
     async def _open(self, host: str) -> Streams | None:
         try:
-            async with asyncio.timeout(_PATIENCE):
+            async with asyncio.timeout(_TIMEOUT):
                 far = await asyncio.open_connection(host, self._port, ssl=self._tls(), server_hostname=MANAGER_NAME)
             raw = far[1].get_extra_info("socket")
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

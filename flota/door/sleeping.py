@@ -28,7 +28,7 @@ _log = structlog.get_logger("door")
 # An abstract name: HAProxy can reach it as another user, but no process outside its namespace can. HAProxy pads such
 # names to the maximum length.
 _BELL = b"\0flota-front-door".ljust(108, b"\0")
-_LONGEST_LINE = 256
+_MAX_LINE = 256
 # Timeout of a report to a manager, and pause before a retry, in seconds.
 _LIMIT, _RETRY = 5.0, 0.2
 
@@ -156,7 +156,7 @@ class Sleepers:
         if self._bell is not None:
             self._bell[1].close()
             self._bell = None
-        server = await asyncio.start_unix_server(self._on_ring, sock=await self._inside(_bell), limit=_LONGEST_LINE)
+        server = await asyncio.start_unix_server(self._on_ring, sock=await self._inside(_bell), limit=_MAX_LINE)
         self._bell = namespace, server
 
     async def _on_ring(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

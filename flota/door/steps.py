@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from flota.door.files import Files, decidable, digest, limited
 from flota.door.lookup import DOT_SEGMENT
-from flota.v1.front_door import MOST_FORWARDED, MOST_MATCHES
+from flota.v1.front_door import MAX_FORWARDED, MAX_MATCHES
 from flota.v1.route_patterns import Pattern, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
 
@@ -97,7 +97,7 @@ class Steps:
 
     def _allow_forwarded(self, networks: Sequence[str], strategy: RouteStep.Forwarded) -> Iterator[str]:
         """The frontend has set `txn.entryN`, unless that entry is missing or no address: then nobody is admitted."""
-        numbers = [strategy.depth] if strategy.depth else range(1, MOST_FORWARDED + 1)
+        numbers = [strategy.depth] if strategy.depth else range(1, MAX_FORWARDED + 1)
         yield "unset-var(txn.allowed)"
         yield f"set-var(txn.depth) int({numbers[0]})"
         for number in numbers:
@@ -196,7 +196,7 @@ class Steps:
         yield f"set-var(txn.rest) {sample},map_regm({self._files.map(first_rest)}) if {matched}"
         yield "unset-var(txn.more)"
         yield f"set-var(txn.more) bool(1) if {matched} {matches_again}"
-        for _ in range(MOST_MATCHES - 1):
+        for _ in range(MAX_MATCHES - 1):
             yield f"set-var-fmt(txn.new) %[var(txn.new)]%[var(txn.rest),map_regm({later_piece})] if {more}"
             yield f"set-var(txn.rest) var(txn.rest),map_regm({later_rest}) if {more}"
         yield f"deny deny_status 400 if {more} {matches_again}"

@@ -17,7 +17,7 @@ from flota.rpc.errors import FlotaError
 
 _log = structlog.get_logger("gateway")
 # Seconds between certificate renewals: the swarm's root CA may have been rotated.
-_LOOK = 30.0
+_POLL_INTERVAL = 30.0
 _RETRY = 2.0
 
 
@@ -58,7 +58,7 @@ class SwarmCertificates:
                 if why != told:
                     _log.warning("Docker's API has no certificate for users", reason=why)
                 told = why
-            await asyncio.sleep(_RETRY if told else _LOOK)
+            await asyncio.sleep(_RETRY if told else _POLL_INTERVAL)
 
     async def renew(self, manager: ManagerHere, names: Sequence[str]) -> None:
         """Get a new certificate from the managers. Raises FlotaError, AioRpcError."""

@@ -34,7 +34,7 @@ from flota.v1.users_pb2 import HoldRightRequest
 from flota.v1.users_pb2_grpc import UsersStub
 
 # Seconds for which a stream continues while no manager answers: an election takes about one.
-_PATIENCE = 30.0
+_TIMEOUT = 30.0
 _PAUSE = 0.5
 # Streams of requests whose first message names the container.
 _NAMED_BY_START = frozenset(f"/flota.v1.Containers/{name}" for name in ("ExecIn", "AttachTo", "WriteArchive"))
@@ -137,7 +137,7 @@ class PersonBackend(Backend):
             try:
                 if await call.code() not in (grpc.StatusCode.OK, grpc.StatusCode.CANCELLED) and path in RECORDED:
                     with suppress(grpc.aio.AioRpcError, Unavailable, TimeoutError):
-                        async with asyncio.timeout(_PATIENCE):
+                        async with asyncio.timeout(_TIMEOUT):
                             (await self._held(path, name, id, await call.details() or "failed")).cancel()
             finally:
                 watching.cancel()
@@ -159,7 +159,7 @@ class PersonBackend(Backend):
 
     async def _reopened(self, path: str) -> Any:
         """Reopen the stream; None when the managers refuse, or do not answer for too long."""
-        limit = asyncio.get_running_loop().time() + _PATIENCE
+        limit = asyncio.get_running_loop().time() + _TIMEOUT
         while asyncio.get_running_loop().time() < limit:
             try:
                 return await self._held(path, "")

@@ -20,7 +20,7 @@ _log = structlog.get_logger("gateway")
 _PIECE = 1 << 16
 # Seconds for a TLS handshake, and how many may run at the same time.
 _HANDSHAKE = 10.0
-_MOST = 256
+_MAX_CONNECTIONS = 256
 
 
 class TlsConnections:
@@ -50,7 +50,7 @@ class TlsConnections:
                 await asyncio.sleep(1)
                 continue
             context = self._context()
-            if context is None or self._at_the_door >= _MOST:
+            if context is None or self._at_the_door >= _MAX_CONNECTIONS:
                 connection.close()
                 continue
             connection.setblocking(False)

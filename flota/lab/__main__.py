@@ -40,8 +40,8 @@ def lab(ctx: click.Context) -> None:
 
 @lab.command(epilog="Example: flota lab up --managers 3 --workers 2 --load image.tar")
 @_NAME
-@click.option("--managers", type=click.IntRange(1, layout.MOST_MANAGERS), default=3, show_default=True)
-@click.option("--workers", type=click.IntRange(0, layout.MOST_WORKERS), default=2, show_default=True)
+@click.option("--managers", type=click.IntRange(1, layout.MAX_MANAGERS), default=3, show_default=True)
+@click.option("--workers", type=click.IntRange(0, layout.MAX_WORKERS), default=2, show_default=True)
 @click.option(
     "--load",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -71,21 +71,21 @@ def up(
     one = Lab.up(name, managers, workers, load, swarm=not no_swarm, subnet=subnet, sites=site, say=say)
     option = "" if name == "lab" else f"--name {name} "
     _table([("NODE", "ADDRESS", "ROLE"), *((node.name, node.address, _role(node.name)) for node in one.nodes.values())])
-    tries = [
+    attempts = [
         (f"flota lab exec {option}m1 -- flota {'info' if no_swarm else 'node ls'}", "a command on a node"),
         (f'eval "$(flota lab env {option}m1)"', "then flota and docker talk to m1 from here"),
     ]
     if not no_swarm:
-        tries.append(("flota service create --name web --replicas 3 busybox sleep 1000", "something to run"))
+        attempts.append(("flota service create --name web --replicas 3 busybox sleep 1000", "something to run"))
     if len(one.nodes) > 1:
         last = list(one.nodes)[-1]
-        tries += [
+        attempts += [
             (f"flota lab kill {option}{last}", f"{last} loses power (start boots it again)"),
             (f"flota lab partition {option}m1", "m1 is cut off from the others (heal ends it)"),
         ]
-    tries.append((f"flota lab down {option}".rstrip(), "remove it all"))
-    width = max(len(command) for command, _ in tries)
-    click.echo("\nTry:\n" + "\n".join(f"  {command:<{width}}  {dim}# {what}{reset}" for command, what in tries))
+    attempts.append((f"flota lab down {option}".rstrip(), "remove it all"))
+    width = max(len(command) for command, _ in attempts)
+    click.echo("\nTry:\n" + "\n".join(f"  {command:<{width}}  {dim}# {what}{reset}" for command, what in attempts))
 
 
 @lab.command()

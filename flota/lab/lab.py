@@ -181,8 +181,8 @@ class Lab:
         they are there sooner, and share the memory of the imported modules. Raises LabError, and then nothing is left.
         """
         layout.check_name(name)
-        if not 1 <= managers <= layout.MOST_MANAGERS or not 0 <= workers <= layout.MOST_WORKERS:
-            limits = f"1 to {layout.MOST_MANAGERS} managers and up to {layout.MOST_WORKERS} workers are allowed"
+        if not 1 <= managers <= layout.MAX_MANAGERS or not 0 <= workers <= layout.MAX_WORKERS:
+            limits = f"1 to {layout.MAX_MANAGERS} managers and up to {layout.MAX_WORKERS} workers are allowed"
             raise LabError(f"invalid size of {managers} managers and {workers} workers: {limits}")
         for file in load:
             if not file.is_file():

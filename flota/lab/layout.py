@@ -35,8 +35,8 @@ _POOL = ipaddress.IPv4Network("198.18.0.0/15")
 _POOL_IPV6 = int(ipaddress.IPv6Address("2001:2::"))
 # Beside a node's log.
 _PYTHON = "python"
-MOST_MANAGERS = 50
-MOST_WORKERS = 100
+MAX_MANAGERS = 50
+MAX_WORKERS = 100
 
 
 def check_name(name: str) -> str:

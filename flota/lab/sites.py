@@ -11,7 +11,7 @@ from typing import NamedTuple
 from flota.lab.errors import LabError
 
 PUBLIC, NAT, HOME = "public", "nat", "home"
-MOST_SITES = 20
+MAX_SITES = 20
 # The bridge of that name. Its addresses are for documentation (RFC 5737), and this machine has no cable to it.
 INTERNET = "internet"
 _PUBLIC_PREFIX = "203.0.113."
@@ -45,7 +45,7 @@ class Site(NamedTuple):
     def router_addresses(self) -> tuple[str, str]:
         """Its router's public address, and the one that it changes to."""
         last = _FIRST_ROUTER + self.number
-        return f"{_PUBLIC_PREFIX}{last}", f"{_PUBLIC_PREFIX}{last + MOST_SITES}"
+        return f"{_PUBLIC_PREFIX}{last}", f"{_PUBLIC_PREFIX}{last + MAX_SITES}"
 
     def local_address(self, node: str) -> str:
         """What a node's interface has."""
@@ -65,8 +65,8 @@ def host_number(node: str) -> int:
 
 def parse(texts: Sequence[str], nodes: Collection[str]) -> list[Site]:
     """Reads KIND=NODE[,NODE…]; nodes that none of them names are public. Raises LabError."""
-    if len(texts) > MOST_SITES:
-        raise LabError(f"{len(texts)} sites are too many: up to {MOST_SITES} are allowed")
+    if len(texts) > MAX_SITES:
+        raise LabError(f"{len(texts)} sites are too many: up to {MAX_SITES} are allowed")
     sites, left = [], list(nodes)
     for number, text in enumerate(texts, 1):
         kind, _, names = text.partition("=")

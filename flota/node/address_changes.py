@@ -27,7 +27,7 @@ _log = structlog.get_logger("node")
 _GROUPS, _DELETED, _HEADER = 0x10 | 0x100, 21, struct.Struct("=IH")
 # Seconds in which a DHCP client has replaced an address, or put the same one back.
 _SETTLE = 0.2
-# Seconds between looks without news from the kernel: while an address is missing, after a move, and at DNS records and
+# Seconds between polls without news from the kernel: while an address is missing, after a move, and at DNS records and
 # routes.
 _WHILE_MISSING, _AFTER_MOVE, _OTHERWISE = 2.0, 5.0, 30.0
 
@@ -49,7 +49,7 @@ class AddressWatch:
             kernel.bind((0, _GROUPS))
             loop.add_reader(kernel, self._read, kernel)
             try:
-                # The first look finds what has changed since the daemon started.
+                # The first poll finds what has changed since the daemon started.
                 self._news.set()
                 while True:
                     pause = _WHILE_MISSING if self._is_missing else _AFTER_MOVE if self._move() else _OTHERWISE
@@ -58,7 +58,7 @@ class AddressWatch:
                             await self._news.wait()
                     await asyncio.sleep(_SETTLE)
                     self._news.clear()
-                    await self._look()
+                    await self._poll()
             finally:
                 loop.remove_reader(kernel)
 
@@ -88,7 +88,7 @@ class AddressWatch:
         move = self._node.move
         return move if move is not None and time.monotonic() < move.began + ORIGINAL_WITHIN else None
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         node = self._node
         if node.record is None:
             self._is_missing = False

@@ -36,7 +36,7 @@ def is_good(certificate: x509.Certificate, now: datetime.datetime) -> bool:
     return certificate.not_valid_before_utc <= now <= certificate.not_valid_after_utc
 
 
-def trouble(
+def problem(
     certificate: x509.Certificate, now: datetime.datetime, other: OtherClock | None = None, signing_error: str = ""
 ) -> str:
     """What is wrong with a certificate and what to do; empty when it is good.

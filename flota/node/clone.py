@@ -30,7 +30,7 @@ REPORT_EVERY = 3.0
 _KERNEL_BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
-def trouble(reason: str) -> str:
+def problem(reason: str) -> str:
     """What a clone answers to every command."""
     return f"this machine is a clone and takes no part in the swarm ({reason}): {REMEDY}"
 

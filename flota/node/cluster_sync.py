@@ -35,9 +35,9 @@ _log = structlog.get_logger("node")
 _PAUSE = 0.1
 # Between two tries to get a certificate: grows from the first to the second.
 _FIRST_RETRY = 0.2
-_LONGEST_RETRY = 60.0
+_MAX_RETRY = 60.0
 # A wait is never so long that a clock that was set, or a machine that slept, matters.
-_LONGEST_WAIT = 600.0
+_MAX_WAIT = 600.0
 
 
 class ClusterSync:
@@ -91,7 +91,7 @@ class ClusterSync:
                 _log.debug("cannot follow the manager", reason=str(error))
             except (OSError, ValueError) as error:
                 _log.error("cannot store this node's key with the swarm's autolock setting", reason=str(error))
-            node.manager_trouble = ""
+            node.manager_problem = ""
             await asyncio.sleep(_PAUSE)
 
     async def _apply(self, message: SessionMessage) -> None:
@@ -144,7 +144,7 @@ class ClusterSync:
                 retry = _FIRST_RETRY
                 continue
             await asyncio.sleep(retry * self._random.uniform(0.5, 1.0))
-            retry = min(retry * 2, _LONGEST_RETRY)
+            retry = min(retry * 2, _MAX_RETRY)
             self._changed.set()
 
     async def _renew_if_due(self) -> bool:
@@ -181,12 +181,12 @@ class ClusterSync:
         """Seconds until the certificate must be renewed, or until the next check."""
         identity = self._node.identity
         if identity is None:
-            return _LONGEST_WAIT
+            return _MAX_WAIT
         if self._due is None or self._due[0] is not identity.certificate:
             self._due = (identity.certificate, renewal_time(identity.certificate, self._random))
         if not is_good(identity.certificate, _now()):
             return 0.0
-        return min(max(0.0, (self._due[1] - _now()).total_seconds()), _LONGEST_WAIT)
+        return min(max(0.0, (self._due[1] - _now()).total_seconds()), _MAX_WAIT)
 
 
 def renewal_time(certificate: x509.Certificate, random: Random) -> datetime.datetime:

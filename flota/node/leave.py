@@ -31,7 +31,7 @@ _DEMOTION_LIMIT = 15.0
 _CALL = 5.0
 # For removing all tasks, beyond their grace periods; more than the default one.
 _CLEAN_UP = 40.0
-_LOOK = 0.05
+_POLL_INTERVAL = 0.05
 _ATTEMPTS = 5
 
 # Docker's words.
@@ -141,7 +141,7 @@ async def _demote(node: Node) -> None:
     while True:
         if await _is_worker(node, [address for address in others if address]):
             return
-        await asyncio.sleep(_LOOK)
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
 async def _is_worker(node: Node, managers: Iterable[str]) -> bool:

@@ -124,7 +124,7 @@ class Node:
         self.locked = False
         # The keys for this node's files, and the error that its manager process reported.
         self.keys = Keys()
-        self.manager_trouble = ""
+        self.manager_problem = ""
         # The private key was on disk in clear until now, or this manager signed its own certificate: request a new one.
         self.key_exposed = False
         self._identity_turn = asyncio.Lock()
@@ -239,7 +239,7 @@ class Node:
         except OSError as error:
             _log.warning("cannot store that this machine is a clone", reason=str(error))
         await self.manager.stop()
-        self.clone, self.trouble = (self.identity, self.record), clone.trouble(reason)
+        self.clone, self.problem = (self.identity, self.record), clone.trouble(reason)
         self.record = self.identity = self.session = self.move = None
         await self.run_outside_cluster()
 
@@ -300,7 +300,7 @@ class Node:
         """What is wrong with the certificate at this moment, and what to do; empty when it is good."""
         if self.identity is None:
             return ""
-        return certificate.trouble(self.identity.certificate, certificate.now(), self.other_clock, self.signing_error)
+        return certificate.problem(self.identity.certificate, certificate.now(), self.other_clock, self.signing_error)
 
     def require_manager(self) -> Child:
         """The manager child. Raises FailedPrecondition with Docker's words when this node is none."""
@@ -397,7 +397,7 @@ class Node:
 
     async def apply_manager_report(self, report: ManagerReport) -> None:
         """Our manager process said something: keep its keys in memory, and the certificate's key on disk as it says."""
-        self.manager_trouble = report.trouble
+        self.manager_problem = report.trouble
         self.keys = Keys.of_report(report)
         async with self._identity_turn:
             if self.identity is not None:
@@ -449,7 +449,7 @@ class Node:
             await self.manager.discard_spare()
             # A manager that is made one again joins as a new member.
             await asyncio.to_thread(_remove_tree, self.paths.raft)
-            self.keys, self.manager_trouble = Keys(), ""
+            self.keys, self.manager_problem = Keys(), ""
 
     async def run_outside_cluster(self) -> None:
         """Run what a machine without a cluster has: its worker, and a manager process that is ready to begin."""
@@ -469,7 +469,7 @@ class Node:
     def forget(self) -> None:
         """This machine is in no cluster."""
         self.record = self.identity = self.session = self.clone = self.move = None
-        self.trouble = self.signing_error = self.manager_trouble = ""
+        self.trouble = self.signing_error = self.manager_problem = ""
         self.locked = self.key_exposed = self._keys_locked = self.addresses_changed = False
         self.keys, self.missing_addresses = Keys(), {}
 

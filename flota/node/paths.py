@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # What a unix socket's address holds, less its final zero byte (unix(7)).
-_LONGEST_SOCKET_PATH = 107
+_MAX_SOCKET_PATH = 107
 _LOCK = "daemon.lock"
 
 
@@ -77,10 +77,10 @@ class NodePaths:
     def claim(self) -> list[int]:
         """Make the directories and take them; gives back descriptors that hold the locks. Raises CannotStart."""
         longest = len(os.fsencode(self.child_socket("manager")))
-        if longest > _LONGEST_SOCKET_PATH:
+        if longest > _MAX_SOCKET_PATH:
             raise CannotStart(
                 f"invalid run directory {str(self.run)!r}: the sockets in it would have paths of {longest} bytes, "
-                f"{_LONGEST_SOCKET_PATH} are allowed"
+                f"{_MAX_SOCKET_PATH} are allowed"
             )
         held: list[int] = []
         try:

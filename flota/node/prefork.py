@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from flota.base.own_memory import limit_heap, set_command_line
 from flota.base.stored import release
-from flota.node.process import ENVIRONMENT, LONGEST_LINE, Process, execute, program
+from flota.node.process import ENVIRONMENT, MAX_LINE, Process, execute, program
 from flota.rpc.auth.tokens import DIGEST_LENGTH, SECRET_LENGTH, JoinToken, joiner_certificate
 from flota.rpc.contract import methods
 from flota.v1.enums import settle_enums
@@ -133,7 +133,7 @@ class Forked:
     async def of(cls, waiting: IdleProcess) -> "Forked":
         """Take over one that waits."""
         loop = asyncio.get_running_loop()
-        stdout = asyncio.StreamReader(limit=LONGEST_LINE)
+        stdout = asyncio.StreamReader(limit=MAX_LINE)
         reading, writing = asyncio.StreamReaderProtocol(stdout), asyncio.StreamReaderProtocol(asyncio.StreamReader())
         await loop.connect_read_pipe(lambda: reading, os.fdopen(waiting.stdout, "rb", 0))
         transport, _ = await loop.connect_write_pipe(lambda: writing, os.fdopen(waiting.stdin, "wb", 0))

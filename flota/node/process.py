@@ -22,8 +22,8 @@ from flota.rpc.errors import FailedPrecondition
 
 _log = structlog.get_logger("child")
 # Seconds from the end of a child's input to SIGTERM, and from there to SIGKILL.
-_PATIENCE = 8.0
-LONGEST_LINE = 1 << 20
+_TIMEOUT = 8.0
+MAX_LINE = 1 << 20
 # Seconds to wait for the last output of a process that has ended.
 _OUTPUT_LIMIT = 1.0
 # For all children: as `limit_heap` has it for ourselves.
@@ -65,7 +65,7 @@ async def execute(argv: Sequence[str], descriptors: Sequence[int] = ()) -> Proce
         *argv,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        limit=LONGEST_LINE,
+        limit=MAX_LINE,
         start_new_session=True,
         pass_fds=descriptors,
         cwd="/",
@@ -172,7 +172,7 @@ class ChildProcess:
         stdin.close()
         for number in (signal.SIGTERM, signal.SIGKILL):
             with suppress(TimeoutError):
-                async with asyncio.timeout(_PATIENCE):
+                async with asyncio.timeout(_TIMEOUT):
                     await self._process.wait()
                 break
             _log.warning("a child process does not end", child=self.name, sending=number.name)
@@ -209,10 +209,10 @@ async def until_predecessor_ended(name: str, path: Path) -> None:
     try:
         if _start_time(pid) == started:
             _log.info("waiting for an earlier daemon's child process to end", child=name, pid=pid)
-            if not await asyncio.to_thread(_ended, handle, _PATIENCE):
+            if not await asyncio.to_thread(_ended, handle, _TIMEOUT):
                 _log.warning("killing an earlier daemon's child process, which does not end", child=name, pid=pid)
                 signal.pidfd_send_signal(handle, signal.SIGKILL)
-                await asyncio.to_thread(_ended, handle, _PATIENCE)
+                await asyncio.to_thread(_ended, handle, _TIMEOUT)
     finally:
         os.close(handle)
 

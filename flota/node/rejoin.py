@@ -23,11 +23,11 @@ from flota.v1.local_pb2_grpc import AgentStub
 from flota.v1.process_pb2 import NodeRecord
 from flota.v1.types_pb2 import Peer
 
-# Seconds for a connection to a manager, for a session afterwards, and between two looks at that.
-_CONNECT, _SESSION, _LOOK = 5.0, 12.0, 0.1
+# Seconds for a connection to a manager, for a session afterwards, and between two checks of that.
+_CONNECT, _SESSION, _POLL_INTERVAL = 5.0, 12.0, 0.1
 # For the session of a clone: the leader needs up to three heartbeats to know whether the original is there.
 _VERDICT = 40.0
-_MOST_JOIN_ADDRESSES = 16
+_MAX_JOIN_ADDRESSES = 16
 
 
 async def rejoin(node: Node, request: JoinRequest) -> JoinResponse | None:
@@ -77,7 +77,7 @@ async def _with_own_addresses(stored: NodeRecord, request: JoinRequest, managers
 
 
 def _add_managers(record: NodeRecord, managers: list[str]) -> None:
-    record.join_addresses[:] = list(dict.fromkeys([*managers, *record.join_addresses]))[:_MOST_JOIN_ADDRESSES]
+    record.join_addresses[:] = list(dict.fromkeys([*managers, *record.join_addresses]))[:_MAX_JOIN_ADDRESSES]
     known = {peer.address for peer in record.managers}
     for address in reversed(managers):
         if address not in known:
@@ -132,7 +132,7 @@ async def _until_in_session(node: Node, limit: float) -> bool:
                     raise FailedPrecondition(node.trouble)
                 if status.removed:
                     raise FailedPrecondition(f"{status.session_error}: run flota swarm leave, then join again")
-                await asyncio.sleep(_LOOK)
+                await asyncio.sleep(_POLL_INTERVAL)
             return True
     return False
 

@@ -119,8 +119,8 @@ def state_of(node: Node, status: AgentStatusResponse) -> tuple["InfoResponse.Sta
             return InfoResponse.STATE_ERROR, f"the {child.name} process is not running: {child.error}"
     if status.removed:
         return InfoResponse.STATE_ERROR, f"{status.session_error}: run flota swarm leave, then join again"
-    if node.manager_trouble:
-        return InfoResponse.STATE_ERROR, f"this manager takes no part: {node.manager_trouble}"
+    if node.manager_problem:
+        return InfoResponse.STATE_ERROR, f"this manager takes no part: {node.manager_problem}"
     error = f"no session with a manager: {status.session_error}" if status.session_error else ""
     for child in (node.manager, node.worker):
         if child.last_failure:

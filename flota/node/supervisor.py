@@ -21,7 +21,7 @@ from flota.rpc.errors import Unavailable
 
 _log = structlog.get_logger("child")
 _FIRST_PAUSE = 0.1
-_LONGEST_PAUSE = 10.0
+_MAX_PAUSE = 10.0
 # After a run of so many seconds the backoff starts again at its first value.
 _STABLE = 30.0
 
@@ -186,7 +186,7 @@ class Child:
             async with self._changed:
                 self._changed.notify_all()
             await asyncio.sleep(pause)
-            pause = min(pause * 2, _LONGEST_PAUSE)
+            pause = min(pause * 2, _MAX_PAUSE)
 
     async def _open_channel(self) -> None:
         self.error = ""

@@ -26,7 +26,7 @@ IDEMPOTENCY_KEY = "flota-repeat-key"
 # How the details of a change begin whose connection broke.
 LOST = "Lost the connection"
 # Seconds for which a create is retried once its loss is noticed: an election takes about one, a restarted process some.
-_PATIENCE = 5.0
+_TIMEOUT = 5.0
 _PAUSE = 0.1
 # The calls about stacks create a run.
 _WITH_KEY = tuple(f"/flota.v1.Control/{call}" for call in ("Create", "ApplyStack", "RollbackStack", "RemoveStack"))
@@ -70,8 +70,8 @@ class IdempotentCreates(grpc.aio.UnaryUnaryClientInterceptor):
             if code != grpc.StatusCode.UNAVAILABLE:
                 return call
             if _may_be_done(await call.trailing_metadata(), await call.details()):
-                # Not from the first attempt: a silent manager takes longer than that to be noticed.
-                limit = limit or time.monotonic() + _PATIENCE
+                # Not from the first attempt: an unreachable manager takes longer than that to be noticed.
+                limit = limit or time.monotonic() + _TIMEOUT
                 lost = call
             # A refusal says nothing about the attempt before it.
             if lost is None or time.monotonic() > limit:

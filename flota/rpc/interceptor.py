@@ -37,7 +37,7 @@ from flota.rpc.trailers import ANSWERED, PERHAPS, UNDECIDED_KEY, forwarded_trail
 from flota.v1.auth_pb2 import Caller as Kind
 
 # Seconds for which a call is retried when its leader is lost: an election takes about a second.
-_LEADER_PATIENCE = 3.0
+_LEADER_TIMEOUT = 3.0
 _LEADER_PAUSE = 0.05
 _UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
@@ -55,7 +55,7 @@ class Router(Protocol):
         """Why changes are impossible at the moment; None when they are possible, as far as is known."""
 
 
-class Gate(grpc.aio.ServerInterceptor):
+class Interceptor(grpc.aio.ServerInterceptor):
     """The one interceptor; see the module's docstring."""
 
     def __init__(
@@ -141,7 +141,7 @@ class Gate(grpc.aio.ServerInterceptor):
         repeatable = method.only_reads or IDEMPOTENCY_KEY in metadata
 
         async def one(request: bytes, context: Any) -> Any:
-            limit = time.monotonic() + _LEADER_PATIENCE
+            limit = time.monotonic() + _LEADER_TIMEOUT
             undecided = counted = False
 
             async def refuse(code: grpc.StatusCode, words: str, trailers: tuple[tuple[str, str], ...]) -> Any:

@@ -14,11 +14,13 @@ _GOAWAY = 7
 _PAUSE = 1.0
 
 
-def until_gone(connection: socket.socket, patience: float) -> None:
-    """Returns when the server stops. Raises TimeoutError after `patience` seconds of silence. Closes the socket."""
+def until_gone(connection: socket.socket, timeout_seconds: float) -> None:
+    """Returns when the server stops. Raises TimeoutError after `timeout_seconds` seconds of silence. Closes
+    the socket.
+    """
     question = frame(SETTINGS, 0, 0, b"")
     with connection:
-        connection.settimeout(patience)
+        connection.settimeout(timeout_seconds)
         try:
             connection.sendall(PREFACE + question)
             while True:

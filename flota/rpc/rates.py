@@ -30,7 +30,7 @@ JOINS = Rate(50, 5000)
 _ISSUING = ("/flota.v1.NodeCa/IssueNodeCertificate", "/flota.v1.Users/RenewCertificate")
 _COUNTED = (Kind.CALLER_WORKER, Kind.CALLER_JOINER, Kind.CALLER_USER, Kind.CALLER_INVITED)
 # Callers that are remembered.
-_MOST = 50_000
+_MAX_CALLERS = 50_000
 
 
 class Rates:
@@ -57,7 +57,7 @@ class Rates:
         left = min(rate.at_once, left + (now - since) * rate.per_second)
         allowed = left >= 1
         self._buckets[key] = (left - allowed, now)
-        while len(self._buckets) > _MOST:
+        while len(self._buckets) > _MAX_CALLERS:
             self._buckets.popitem(last=False)
         if not allowed:
             wait = (1 - left) / rate.per_second

@@ -21,7 +21,7 @@ from flota.rpc.auth.callers import Authenticator, Caller, Trust
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import KEEPALIVE, MAX_MESSAGE_BYTES
 from flota.rpc.grpc_workarounds.accepting import AcceptingServer
-from flota.rpc.interceptor import Gate, Router
+from flota.rpc.interceptor import Interceptor, Router
 
 _OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -61,7 +61,7 @@ def local_server(path: Path, router: Router | None = None, audit: Audit | None =
     """A server on a unix socket that only root may use; add servicers, then start it. Replaces a stale socket."""
     path.parent.mkdir(parents=True, exist_ok=True)
     path.unlink(missing_ok=True)
-    server = grpc.aio.server(interceptors=[Gate(None, router, audit=audit)], options=_OPTIONS)
+    server = grpc.aio.server(interceptors=[Interceptor(None, router, audit=audit)], options=_OPTIONS)
     with root_only():
         bound = server.add_insecure_port(f"unix://{path}")
     if bound == 0:
@@ -104,7 +104,7 @@ def node_server(
         configuration,  # type: ignore[arg-type]  # None = unchanged, which the stubs do not know
         require_client_authentication=True,
     )
-    gate = Gate(_LateAuthenticator(trust), router, watch, audit)
+    gate = Interceptor(_LateAuthenticator(trust), router, watch, audit)
     # Types describe the library's public class, which is another one.
     server: grpc.aio.Server = AcceptingServer([gate], _NODE_OPTIONS)  # type: ignore[assignment]
     try:

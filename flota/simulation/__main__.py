@@ -13,7 +13,7 @@ import structlog
 
 from flota.simulation.cluster import SimulatedCluster
 from flota.simulation.fleet import Pace
-from flota.simulation.report import Phase, in_words, look
+from flota.simulation.report import Phase, in_words, poll
 from flota.simulation.virtual_time import run
 from flota.specs.errors import BadValue
 from flota.specs.syntax.units import NANO, parse_duration, parse_size
@@ -24,7 +24,7 @@ from flota.stacks.translation.stack import translate
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 
-MOST_NODES = 20_000
+MAX_NODES = 20_000
 # A wrong command line, as of every other command.
 WRONG = 125
 
@@ -71,8 +71,8 @@ def _read(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     arguments = parser.parse_args(argv)
-    if not 1 <= arguments.nodes <= MOST_NODES:
-        raise Refused(f"invalid --nodes {arguments.nodes}: 1 to {MOST_NODES} are allowed")
+    if not 1 <= arguments.nodes <= MAX_NODES:
+        raise Refused(f"invalid --nodes {arguments.nodes}: 1 to {MAX_NODES} are allowed")
     if arguments.cpus <= 0:
         raise Refused(f"invalid --cpus {arguments.cpus:g}: more than 0 is needed")
     if not arguments.services and arguments.tasks < 1:
@@ -148,7 +148,7 @@ def _simulate(arguments: argparse.Namespace, stack: Stack | None) -> tuple[list[
         async with cluster.alive():
             nodes = await cluster.add_nodes(arguments.nodes, arguments.cpus, memory, labels, generic)
             await cluster.create(specs, stack.networks if stack is not None else ())
-            phases = [look("deploy", cluster, await cluster.settle())]
+            phases = [poll("deploy", cluster, await cluster.settle())]
             if failing:
                 dead = sorted(cluster.rng.sample(nodes, failing))
                 lost = sum(
@@ -161,10 +161,10 @@ def _simulate(arguments: argparse.Namespace, stack: Stack | None) -> tuple[list[
                 await cluster.fail(dead)
                 noticed = cluster.clock.now() - began
                 seconds, rest = await cluster.settle()
-                phases.append(look(f"{failing} nodes fail", cluster, (noticed + seconds, rest), lost))
+                phases.append(poll(f"{failing} nodes fail", cluster, (noticed + seconds, rest), lost))
                 if arguments.back:
                     await cluster.revive(dead)
-                    phases.append(look("they come back", cluster, await cluster.settle()))
+                    phases.append(poll("they come back", cluster, await cluster.settle()))
         return phases
 
     began = time.perf_counter()

@@ -152,7 +152,7 @@ class SimulatedCluster:
         limit = TaskState.TASK_STATE_COMPLETE
         return [task for task in self.store.tasks if task.desired_state <= limit and task.status.state <= limit]
 
-    def _seconds_to_last_stand_in(self) -> float:
+    def _seconds_to_last_replacement_task(self) -> float:
         """How long the wanted tasks of nodes that are away still wait; those that wait for ever are not counted."""
         times = [
             lost_at(service, node, self.store.cluster)
@@ -179,7 +179,7 @@ class SimulatedCluster:
                         changes.drain()
                         last = loop.time()
                 except TimeoutError:
-                    if not self._seconds_to_last_stand_in():
+                    if not self._seconds_to_last_replacement_task():
                         return last - began, True
                     if loop.time() - began > limit:
                         return last - began, False

@@ -12,7 +12,7 @@ from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # With more services people want the numbers above, or --json.
-_MOST_SERVICES = 30
+_MAX_SERVICES = 30
 
 
 @dataclass
@@ -25,7 +25,7 @@ class ServicePart:
     completed: int = 0
     # Nodes that have tasks of it, and the most that one has.
     nodes: int = 0
-    most_on_a_node: int = 0
+    max_per_node: int = 0
     # Why most of those that wait do so.
     reason: str = ""
 
@@ -57,7 +57,7 @@ class Phase:
         return asdict(self)
 
 
-def look(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: int = 0) -> Phase:
+def poll(name: str, cluster: SimulatedCluster, rest: tuple[float, bool], lost: int = 0) -> Phase:
     """The cluster as it is now."""
     up = {node.id: node.description.resources for node in cluster.store.nodes if _is_up(node)}
     tasks: Counter[str] = Counter()
@@ -108,7 +108,7 @@ def _part(service: Service, tasks: Iterable[Task]) -> tuple[ServicePart, Counter
             on[task.node_id] += 1
     if service.waits_for:
         reasons[f"service {part.name} waits for {service.waits_for}"] += 1
-    part.nodes, part.most_on_a_node = len(on), max(on.values(), default=0)
+    part.nodes, part.max_per_node = len(on), max(on.values(), default=0)
     part.reason = next((reason for reason, _ in reasons.most_common(1)), "")
     return part, reasons
 
@@ -152,11 +152,11 @@ def in_words(phase: Phase) -> str:
 
 def _table(services: Sequence[ServicePart]) -> list[str]:
     """A line for each service; with very many for those first that are not whole."""
-    shown = sorted(services, key=lambda part: not part.waiting and not part.reason)[:_MOST_SERVICES]
+    shown = sorted(services, key=lambda part: not part.waiting and not part.reason)[:_MAX_SERVICES]
     rows: list[tuple[str, ...]] = [("SERVICE", "RUN", "WAIT", "NODES", "MOST ON ONE", "WHY THEY WAIT")]
     for part in sorted(shown, key=lambda part: part.name):
         run = f"{part.completed} done" if part.completed and not part.running else str(part.running)
-        numbers = (str(number) if number else "-" for number in (part.waiting, part.nodes, part.most_on_a_node))
+        numbers = (str(number) if number else "-" for number in (part.waiting, part.nodes, part.max_per_node))
         rows.append((part.name, run, *numbers, part.reason))
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     lines = ["  " + "   ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in rows]

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 
 from flota.specs.errors import BadValue, SpecError, within
-from flota.specs.rules.routes import HOST, MOST_HOST
+from flota.specs.rules.routes import HOST, MAX_HOST
 from flota.v1.front_door import DASHBOARD
 from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.specs_pb2 import DashboardConfig, SignOnConfig
@@ -21,7 +21,7 @@ ROLES = {
     "operator": UserRole.USER_ROLE_OPERATOR,
     "admin": UserRole.USER_ROLE_ADMIN,
 }
-_MOST_GROUPS = 200
+_MAX_GROUPS = 200
 _LONGEST, _LARGEST_ROOT = 1000, 64 << 10
 
 
@@ -69,7 +69,7 @@ def parse_group(text: str) -> SignOnConfig.Group:
 def check_dashboard(config: DashboardConfig) -> None:
     """Raises SpecError."""
     host = config.route
-    if host and (host.startswith("*") or len(host) > MOST_HOST or not HOST.fullmatch(host)):
+    if host and (host.startswith("*") or len(host) > MAX_HOST or not HOST.fullmatch(host)):
         allowed = "a host such as admin.example.com is needed, in small letters and without a path"
         raise SpecError.of("route", "route of the dashboard", host, allowed)
     if config.HasField("sign_on"):
@@ -88,8 +88,8 @@ def _check_sign_on(config: SignOnConfig) -> None:
         raise SpecError("root", "the root of the OpenID provider is no certificate in PEM of at most 64 KiB")
     if "PRIVATE KEY" in config.root:
         raise SpecError("root", "the root of the OpenID provider has a private key, which all users could read")
-    if not 0 < len(config.groups) <= _MOST_GROUPS:
-        allowed = f"1 to {_MOST_GROUPS} are needed, such as --oidc-group ops=admin"
+    if not 0 < len(config.groups) <= _MAX_GROUPS:
+        allowed = f"1 to {_MAX_GROUPS} are needed, such as --oidc-group ops=admin"
         raise SpecError.of("groups", "number of groups with a role", len(config.groups), allowed)
     for group in config.groups:
         if not 0 < len(group.name) <= _LONGEST or group.role not in ROLES.values():

@@ -80,13 +80,13 @@ def schedule_warnings(service: Service) -> list[str]:
     return []
 
 
-def instant_text(at: Timestamp) -> str:
+def scheduled_time_text(at: Timestamp) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at.seconds))
 
 
 def run_name(run: JobRun) -> str:
     """Its planned instant in UTC, or manual-NUMBER."""
-    return instant_text(run.planned_at) if run.HasField("planned_at") else f"manual-{run.iteration}"
+    return scheduled_time_text(run.planned_at) if run.HasField("planned_at") else f"manual-{run.iteration}"
 
 
 def state_word(run: JobRun) -> str:
@@ -132,11 +132,13 @@ def schedule_facts(service: Service) -> list[tuple[str, str]]:
         for title, field in (("Time Limit", schedule.time_limit), ("Catch Up", schedule.catch_up)):
             facts += [(title, format_duration(nanoseconds_of(field)))] if field.ByteSize() else []
     if status.HasField("active"):
-        facts.append(("Active Run", f"{run_name(status.active)}, since {instant_text(status.active.started_at)}"))
+        facts.append(
+            ("Active Run", f"{run_name(status.active)}, since {scheduled_time_text(status.active.started_at)}")
+        )
     if status.HasField("queued"):
-        facts.append(("Queued Run", instant_text(status.queued)))
+        facts.append(("Queued Run", scheduled_time_text(status.queued)))
     if status.HasField("next_at"):
-        facts.append(("Next Run", instant_text(status.next_at)))
+        facts.append(("Next Run", scheduled_time_text(status.next_at)))
     if (last := last_result(status)) is not None:
         facts.append(
             ("Last Run", f"{run_name(last)} {state_word(last)}" + (f": {last.message}" if last.message else ""))

@@ -33,7 +33,7 @@ _NOTHING = object()
 _PRINTF = re.compile(r"%([-+ #0]*\d{0,4}(?:\.\d{1,4})?)([vsdqfgx%])")
 # Characters of a text, in the end and on the way, and parts that are evaluated.
 LARGEST = 16 << 20
-MOST_STEPS = 1_000_000
+MAX_STEPS = 1_000_000
 _TOO_LARGE = f"the text becomes larger than {LARGEST >> 20} MiB"
 
 
@@ -110,8 +110,8 @@ class _Run:
 
     def _step(self) -> None:
         self._steps += 1
-        if self._steps > MOST_STEPS:
-            raise TemplateError(f"it has more than {MOST_STEPS:,} steps")
+        if self._steps > MAX_STEPS:
+            raise TemplateError(f"it has more than {MAX_STEPS:,} steps")
 
     def _put(self, text: str) -> None:
         self._size += len(text)
@@ -134,8 +134,8 @@ class _Run:
     def _range(self, node: Branch, dot: object) -> None:
         value = self._evaluate(Pipeline(node.pipeline.commands), dot)
         items: list[tuple[object, object]]
-        if isinstance(value, int) and value > MOST_STEPS:
-            raise TemplateError(f"range goes over more than {MOST_STEPS:,} numbers")
+        if isinstance(value, int) and value > MAX_STEPS:
+            raise TemplateError(f"range goes over more than {MAX_STEPS:,} numbers")
         if isinstance(value, Mapping):
             items = sorted(value.items())
         elif isinstance(value, list | tuple):

@@ -13,21 +13,21 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDeni
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 
-DEFAULT_LIFE, LONGEST_LIFE = 3600.0, 7 * 86400.0
+DEFAULT_LIFE, MAX_LIFE = 3600.0, 7 * 86400.0
 # Open ones, at most: managers name each one's authority in every TLS handshake.
-MOST = 100
+MAX_INVITATIONS = 100
 
 
 def invite(cluster: Cluster, user: User, life: float, now: float) -> JoinToken:
     """Give `user` an invitation in place of the one before. Raises InvalidArgument, FailedPrecondition."""
-    if not 0 < life <= LONGEST_LIFE:
+    if not 0 < life <= MAX_LIFE:
         raise InvalidArgument.of("life", f"{life:g}s", "more than 0s, up to 168h, is allowed")
     user.ClearField("invitation")
     for other in cluster.users.values():
         if other.HasField("invitation") and seconds(other.invitation.expires_at) <= now:
             other.ClearField("invitation")
-    if sum(other.HasField("invitation") for other in cluster.users.values()) >= MOST:
-        raise FailedPrecondition(f"{MOST} invitations are open: wait until some are accepted or expire")
+    if sum(other.HasField("invitation") for other in cluster.users.values()) >= MAX_INVITATIONS:
+        raise FailedPrecondition(f"{MAX_INVITATIONS} invitations are open: wait until some are accepted or expire")
     token = JoinToken.make(cluster.root_ca.certificate)
     user.invitation.secret_hash = _hash(token.secret)
     user.invitation.authority = join_authority(token)

@@ -41,8 +41,8 @@ _LINK = 600.0
 # The provider is asked about a user's groups only at a sign-in, so those sessions are short.
 _AFTER_LINK, _AFTER_SIGN_ON = 30 * _DAY, 12 * _HOUR
 # Of sessions, and of links, of one user: a further one ends the oldest. They are all in the cluster object.
-_MOST_OF_USER = 8
-_MOST_USERS = 1000
+_MAX_OF_USER = 8
+_MAX_USERS = 1000
 _ENDED = "the link or session has ended"
 
 
@@ -139,7 +139,7 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
         for key in ended:
             del cluster.sessions[key]
         own = [key for key, one in cluster.sessions.items() if (one.user, one.is_link) == (user.name, is_link)]
-        for key in sorted(own, key=lambda key: -seconds(cluster.sessions[key].expires_at))[_MOST_OF_USER - 1 :]:
+        for key in sorted(own, key=lambda key: -seconds(cluster.sessions[key].expires_at))[_MAX_OF_USER - 1 :]:
             del cluster.sessions[key]
         session = _session_of(user, timestamp(self._clock.now() + life), is_link)
         cluster.sessions[_digest(token)].CopyFrom(session)
@@ -159,8 +159,8 @@ class Sessions(sessions_pb2_grpc.SessionsServicer):
                 raise PermissionDenied(f"the name {claims.name!r} has other signs than letters, digits, _ . @ and -")
             if claims.name in cluster.users:
                 raise PermissionDenied(f"another user is called {claims.name}: an admin can remove that one")
-            if len(cluster.users) >= _MOST_USERS:
-                raise PermissionDenied(f"the swarm has {_MOST_USERS} users, which is the limit")
+            if len(cluster.users) >= _MAX_USERS:
+                raise PermissionDenied(f"the swarm has {_MAX_USERS} users, which is the limit")
             user = cluster.users[claims.name]
             user.name, user.subject, user.serial = claims.name, _subject(claims), secrets.token_hex(16)
             user.created_at.CopyFrom(timestamp(self._clock.now()))

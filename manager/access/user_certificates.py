@@ -18,7 +18,7 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import User
 
 # Of one user; the one that was renewed longest ago is forgotten.
-MOST_KEYS = 10
+MAX_KEYS = 10
 
 
 def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.timedelta | None = None) -> bytes:
@@ -32,7 +32,7 @@ def issue(cluster: Cluster, user: User, csr: bytes, now: float, life: datetime.t
     )
     user.serial = user.serial or serial
     key = key_digest(x509.load_pem_x509_certificate(chain))
-    user.keys[:] = [*(other for other in user.keys if other != key), key][-MOST_KEYS:]
+    user.keys[:] = [*(other for other in user.keys if other != key), key][-MAX_KEYS:]
     user.expires_at.CopyFrom(timestamp(max(end.timestamp(), seconds(user.expires_at))))
     user.renewed_at.CopyFrom(timestamp(now))
     return chain

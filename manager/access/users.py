@@ -50,12 +50,12 @@ from flota.v1.users_pb2 import (
 )
 
 # Users, at most: they are all stored in the cluster object.
-MOST = 1000
+MAX_USERS = 1000
 # Seconds for which the audit record of a machine's own call waits for its result. A later failure is another record.
 _RESULT_WITHIN = 5.0
 # The feature level from which all managers know a user by more than one certificate.
 _RENEWAL_LEVEL = 4
-_LONGEST_CERTIFICATE = datetime.timedelta(days=3650)
+_MAX_CERTIFICATE = datetime.timedelta(days=3650)
 
 
 class Users(users_pb2_grpc.UsersServicer):
@@ -275,7 +275,7 @@ class Users(users_pb2_grpc.UsersServicer):
 def _certificate_life(request: CreateUserRequest | CertifyUserRequest) -> datetime.timedelta | None:
     if not request.HasField("life"):
         return None
-    if not MINIMUM_NODE_LIFE.total_seconds() <= request.life.seconds <= _LONGEST_CERTIFICATE.total_seconds():
+    if not MINIMUM_NODE_LIFE.total_seconds() <= request.life.seconds <= _MAX_CERTIFICATE.total_seconds():
         raise InvalidArgument.of("life", f"{request.life.seconds}s", "1h to 87600h (ten years) is allowed")
     return datetime.timedelta(seconds=request.life.seconds)
 
@@ -296,8 +296,8 @@ def _check_rights(role: "UserRole.ValueType", stacks: Sequence[str]) -> None:
 
 
 def _add(cluster: Cluster, name: str, role: "UserRole.ValueType", stacks: Sequence[str], now: float) -> User:
-    if len(cluster.users) >= MOST:
-        raise FailedPrecondition(f"there are {MOST} users, and no more can be")
+    if len(cluster.users) >= MAX_USERS:
+        raise FailedPrecondition(f"there are {MAX_USERS} users, and no more can be")
     user = cluster.users[name]
     user.name, user.role = name, role
     user.stacks.extend(sorted(set(stacks)))

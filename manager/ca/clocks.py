@@ -53,11 +53,11 @@ def _ask(address: str) -> int:
         connection.set_connect_state()
         # The handshake fails because we show no certificate; by then the server has sent its time.
         with suppress(SSL.Error):
-            with_patience(connection, raw, connection.do_handshake, deadline)
+            with_deadline(connection, raw, connection.do_handshake, deadline)
         return int.from_bytes((connection.server_random() or b"")[:_TIME_BYTES])
 
 
-def with_patience(connection: SSL.Connection, raw: socket.socket, step: Callable[[], T], deadline: float) -> T:
+def with_deadline(connection: SSL.Connection, raw: socket.socket, step: Callable[[], T], deadline: float) -> T:
     """Run a non-blocking TLS step until it is done. Raises TimeoutError."""
     while True:
         try:

@@ -20,7 +20,7 @@ from cryptography.x509 import load_pem_x509_certificate
 from OpenSSL import SSL
 
 from flota.manager.ca.certificates import create_request
-from flota.manager.ca.clocks import clock_at, clocks_differ, with_patience
+from flota.manager.ca.clocks import clock_at, clocks_differ, with_deadline
 from flota.rpc.auth.identity import Identity
 from flota.rpc.auth.tokens import SKEW, JoinToken, joiner_certificate, made_at, root_digest
 from flota.rpc.channels import MANAGER_NAME, join_channel, node_channel
@@ -33,10 +33,10 @@ if TYPE_CHECKING:
     from flota.v1.ca_pb2_grpc import NodeCaAsyncStub
 
 DEFAULT_PORT = 2377
-_PATIENCE = 5.0
+_TIMEOUT = 5.0
 # For what passes between the making of a joiner's certificate and the look at the manager's clock.
 _MARGIN = datetime.timedelta(minutes=1)
-_ISSUE_PATIENCE = 15.0
+_ISSUE_TIMEOUT = 15.0
 
 
 @dataclass(frozen=True)
@@ -79,9 +79,9 @@ def probe(address: str, token: JoinToken, certificate_pem: bytes, key_pem: bytes
     refused).
     """
     host, _, port = address.rpartition(":")
-    deadline = time.monotonic() + _PATIENCE
+    deadline = time.monotonic() + _TIMEOUT
     try:
-        raw = socket.create_connection((host.strip("[]"), int(port)), timeout=_PATIENCE)
+        raw = socket.create_connection((host.strip("[]"), int(port)), timeout=_TIMEOUT)
     except OSError as error:
         raise Unavailable(f"cannot reach a manager at {address}: {error.strerror or error}") from None
     with raw:
@@ -95,7 +95,7 @@ def probe(address: str, token: JoinToken, certificate_pem: bytes, key_pem: bytes
         connection.set_tlsext_host_name(MANAGER_NAME.encode())
         connection.set_connect_state()
         try:
-            with_patience(connection, raw, connection.do_handshake, deadline)
+            with_deadline(connection, raw, connection.do_handshake, deadline)
         except (SSL.Error, OSError) as error:
             raise Unavailable(f"{address} does not speak TLS like a manager: {error or type(error).__name__}") from None
         chain = [x.to_cryptography().public_bytes(Encoding.PEM) for x in connection.get_peer_cert_chain() or []]
@@ -106,7 +106,7 @@ def probe(address: str, token: JoinToken, certificate_pem: bytes, key_pem: bytes
                 "(the digest of its root certificate differs): is the token of this cluster?"
             )
         try:
-            with_patience(connection, raw, lambda: connection.recv(1), deadline)
+            with_deadline(connection, raw, lambda: connection.recv(1), deadline)
         except (SSL.Error, OSError):
             # It refuses what is not good yet, or no longer, just as it does a wrong token.
             ours, theirs = made_at(certificate_pem), clock_at(address)
@@ -169,7 +169,7 @@ async def _issue(
     try:
         answer: IssueNodeCertificateResponse = await stub.IssueNodeCertificate(
             IssueNodeCertificateRequest(csr=request_pem, availability=availability, address_ranges=address_ranges),
-            timeout=_ISSUE_PATIENCE if patient else _PATIENCE,
+            timeout=_ISSUE_TIMEOUT if patient else _TIMEOUT,
             wait_for_ready=patient,
         )
     except grpc.RpcError as error:

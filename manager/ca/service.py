@@ -12,7 +12,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, NotFound
 from flota.specs.networks.subnets import warnings_for_node
 from flota.v1 import ca_pb2_grpc
-from flota.v1.address_ranges import MOST_RANGES, parsed
+from flota.v1.address_ranges import MAX_RANGES, parsed
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import (
     IssueNodeCertificateRequest,
@@ -63,7 +63,7 @@ class NodeCa(ca_pb2_grpc.NodeCaServicer):
             return node, cluster
 
         node, cluster = await self._store.update(issue)
-        ranges = parsed(request.address_ranges[:MOST_RANGES])
+        ranges = parsed(request.address_ranges[:MAX_RANGES])
         return IssueNodeCertificateResponse(
             node_id=node.id,
             certificate=node.certificate,

@@ -148,12 +148,12 @@ def _task(task: Task, old: StoreObject | None, store: Store) -> tuple[str, dict[
 
 
 def _followed(stack: FollowedStack, old: StoreObject | None) -> dict[str, str] | None:
-    state, trouble = state_of(stack.status)
+    state, problem = state_of(stack.status)
     commit = stack.status.run.commit or stack.status.failed_commit or stack.status.commit
     before = (state_of(old.status)[0], old.status.failed_commit, old.spec) if isinstance(old, FollowedStack) else None
     if before == (state, stack.status.failed_commit, stack.spec):
         return None
-    return {"name": stack.name, "stack": stack.name, "state": state, "commit": commit, "error": trouble}
+    return {"name": stack.name, "stack": stack.name, "state": state, "commit": commit, "error": problem}
 
 
 def _service(service: Service, old: StoreObject | None) -> dict[str, str] | None:

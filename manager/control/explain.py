@@ -14,7 +14,7 @@ from flota.manager.orchestrator.tasks import new_task
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.flapping import avoided_by, avoiding
-from flota.manager.scheduler.node_snapshot import Picture, picture_of
+from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
 from flota.manager.store import Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about
@@ -31,7 +31,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 
 # What a person reads, and what fits into an answer whatever the size of the cluster.
-MOST_NODES = 200
+MAX_NODES = 200
 
 
 class Explaining(ControlBase):
@@ -42,10 +42,10 @@ class Explaining(ControlBase):
         store = await self._fresh()
         service = find(store.services, "service", request.service_id)
         tasks = store.tasks.by("service", service.id)
-        picture = await picture_of(store)
+        snapshot = await snapshot_of(store)
         now = self._clock.now()
         one_more = new_task(store.cluster, service, 0, "", TaskState.TASK_STATE_RUNNING, now, self._rng)
-        nodes, left_out = _verdicts(picture, picture.demand_of(one_more))
+        nodes, left_out = _verdicts(snapshot, snapshot.demand_of(one_more))
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
         told: set[tuple[int, str]] = set()
@@ -55,8 +55,8 @@ class Explaining(ControlBase):
             if _waits_for_a_node(task) and alike not in told:
                 # The others of its kind are refused for the same reasons.
                 told.add(alike)
-                demand = avoiding(picture.demand_of(task), avoided_by(task, picture.nodes, store, now))
-                nodes, explanation.nodes_left_out = _verdicts(picture, demand, task.node_id)
+                demand = avoiding(snapshot.demand_of(task), avoided_by(task, snapshot.nodes, store, now))
+                nodes, explanation.nodes_left_out = _verdicts(snapshot, demand, task.node_id)
                 explanation.nodes.extend(nodes)
             answer.tasks.append(explanation)
         return answer
@@ -70,8 +70,8 @@ class Explaining(ControlBase):
             asked = [find(store.services, "service", id) for id in request.service_ids]
         for annotations in (service.spec.annotations for service in asked):
             check_stack(caller, stack_of(annotations), f"the service {annotations.name}")
-        picture = await picture_of(store)
-        moves = await plan(asked, store, picture, self._clock.now())
+        snapshot = await snapshot_of(store)
+        moves = await plan(asked, store, snapshot, self._clock.now())
         concerned = {move.task.service_id for move in moves}
         if concerned and not request.dry_run:
             await self._commit(lambda tx: self._ask(tx, concerned))
@@ -93,17 +93,17 @@ def _waits_for_a_node(task: Task) -> bool:
     )  # fmt: skip
 
 
-def _verdicts(picture: Picture, demand: Demand, node_id: str = "") -> tuple[list[NodeVerdict], int]:
+def _verdicts(snapshot: NodeSnapshot, demand: Demand, node_id: str = "") -> tuple[list[NodeVerdict], int]:
     """The nodes' verdicts, those that refuse least first, and how many more there are."""
-    counts = picture.nodes.by_service.get(demand.service_id, {})
+    counts = snapshot.nodes.by_service.get(demand.service_id, {})
     judged = [
-        (refusals(demand, info, picture.nodes), info)
-        for info in picture.nodes.nodes.values()
+        (refusals(demand, info, snapshot.nodes), info)
+        for info in snapshot.nodes.nodes.values()
         if not node_id or info.id == node_id
     ]
     judged.sort(key=lambda one: (len(one[0]), one[1].node.description.hostname, one[1].id))
     verdicts: list[NodeVerdict] = []
-    for refused, info in judged[:MOST_NODES]:
+    for refused, info in judged[:MAX_NODES]:
         verdict = NodeVerdict(
             node_id=info.id,
             hostname=info.node.description.hostname,
@@ -111,9 +111,9 @@ def _verdicts(picture: Picture, demand: Demand, node_id: str = "") -> tuple[list
             tasks=info.active,
         )
         for refusal in refused:
-            verdict.refusals.add(filter=refusal.name, reason=refusal.reason(demand, info, picture.nodes))
+            verdict.refusals.add(filter=refusal.name, reason=refusal.reason(demand, info, snapshot.nodes))
         verdicts.append(verdict)
-    return verdicts, max(0, len(judged) - MOST_NODES)
+    return verdicts, max(0, len(judged) - MAX_NODES)
 
 
 def _move(move: Move) -> TaskMove:

@@ -18,7 +18,7 @@ from flota.specs.rules.git_sync import check_follow
 from flota.v1 import following_pb2 as api
 
 
-class Following(ControlBase):
+class GitSync(ControlBase):
     """The assembly sets `followed`."""
 
     followed: FollowedStacks | None = None
@@ -73,7 +73,7 @@ class Following(ControlBase):
             or not _is_signed(request, secret.spec.data.strip())
         ):
             raise NotFound("no such webhook, or a wrong signature")
-        self.followed.look_soon(stack)
+        self.followed.poll_soon(stack)
         return api.StackWebhookResponse()
 
     def _shown(self, stack: api.FollowedStack) -> api.FollowedStack:

@@ -33,8 +33,8 @@ class Notifiers(ControlBase):
             if error := await delivery.url_error(url):
                 hint = "; a plain webhook is json:// or jsons://" if scheme.startswith("http") else ""
                 raise InvalidArgument.of("URL", f"{scheme}://…", error.rstrip(".") + hint)
-        except delivery.NoAnswer as silence:
-            raise FailedPrecondition(f"the URL cannot be checked: {silence}") from None
+        except delivery.NoAnswer as idle_time:
+            raise FailedPrecondition(f"the URL cannot be checked: {idle_time}") from None
         made = await self._operate(lambda tx, op: notifiers.create_notifier(tx, op, id, name, url, topics))
         return CreateNotifierResponse(notifier=made)
 
@@ -44,7 +44,7 @@ class Notifiers(ControlBase):
 
     async def ListProblems(self, request: ListProblemsRequest, context: Any) -> ListProblemsResponse:
         """For `flota status`."""
-        found = await conditions.look(await self._fresh(), self._clock.now(), conditions.CHECKS, with_muted=True)
+        found = await conditions.poll(await self._fresh(), self._clock.now(), conditions.CHECKS, with_muted=True)
         answer = ListProblemsResponse()
         for key, condition in found.items():
             if not condition.unknown:

@@ -5,7 +5,7 @@ from flota.manager.control.checking import Checking
 from flota.manager.control.cluster import ClusterCalls
 from flota.manager.control.events import Events
 from flota.manager.control.explain import Explaining
-from flota.manager.control.git_sync import Following
+from flota.manager.control.git_sync import GitSync
 from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
 from flota.manager.control.notifiers import Notifiers
@@ -25,7 +25,7 @@ class Control(
     Secrets,
     Checking,
     Stacks,
-    Following,
+    GitSync,
     Histories,
     Explaining,
     Tasks,

@@ -125,15 +125,15 @@ class Services(ControlBase):
         store = await self._fresh()
         asked = [store.services.get(id) for id in request.service_ids] if request.service_ids else list(store.services)
         answer = ListServiceStatusesResponse()
-        looked_at = 0
+        checked_at = 0
         for service in filter(None, asked):
             tasks = store.tasks.by("service", service.id)
             answer.statuses.append(status_of(service, tasks, store.nodes.get))
-            looked_at += len(tasks)
-            if looked_at > _TASKS_AT_ONCE:
+            checked_at += len(tasks)
+            if checked_at > _TASKS_AT_ONCE:
                 # The event loop carries heartbeats, too.
                 await asyncio.sleep(0)
-                looked_at = 0
+                checked_at = 0
         return answer
 
     def warnings(self, service: Service) -> list[str]:

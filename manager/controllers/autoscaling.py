@@ -1,8 +1,8 @@
 """How many replicas a service needs for its load (docs/autoscaling.md). Pure; load.py collects the samples.
 
-Each look gives a `Wish`. The number rises to the lowest wish of the last seconds, so that one sample changes nothing,
-and falls to the highest of the last minutes. Wishes are kept in memory only: a new leader has fewer, and so shrinks
-nothing before it has a whole window of its own.
+Each look gives a `Recommendation`. The number rises to the lowest recommendation of the last seconds, so that one
+sample changes nothing, and falls to the highest of the last minutes. Wishes are kept in memory only: a new leader has
+fewer, and so shrinks nothing before it has a whole window of its own.
 """
 
 import math
@@ -22,7 +22,7 @@ from flota.v1.task_states import is_replica, is_wanted
 from flota.v1.types_pb2 import UpdateStatus
 
 DOWN_AFTER = 300.0
-# Seconds for which a wish for more must last: longer than one report.
+# Seconds for which a recommendation for more must last: longer than one report.
 UP_AFTER = 2.5
 # Load within this share of the target changes nothing.
 _TOLERANCE = 0.1
@@ -30,8 +30,8 @@ _TOLERANCE = 0.1
 _WARM_UP = 10.0
 # A step down removes at most half, and the next follows after this many seconds at the earliest.
 _BETWEEN_STEPS_DOWN = 30.0
-# Seconds without a look, because the leader stalled or its clock was set, after which a window begins anew.
-_LONGEST_GAP = 10.0
+# Seconds without a poll, because the leader stalled or its clock was set, after which a window begins anew.
+_MAX_GAP = 10.0
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Load:
 
 
 @dataclass(frozen=True)
-class Wish:
+class Recommendation:
     """The load needs `least` replicas; with what is not known it may need `most`."""
 
     at: float
@@ -55,7 +55,7 @@ class Wish:
     why: str
 
 
-def wish(service: Service, tasks: Iterable[Task], load: Load, now: float) -> Wish:
+def recommendation(service: Service, tasks: Iterable[Task], load: Load, now: float) -> Recommendation:
     """The largest numbers that any of the service's targets asks for."""
     target, replicas = service.spec.autoscale, replicas_of(service)
     needs: list[tuple[float, float, str]] = []
@@ -72,7 +72,7 @@ def wish(service: Service, tasks: Iterable[Task], load: Load, now: float) -> Wis
         needs.append((need, need + max(0, replicas - len(used)), why))
     least, _, why = max(needs, default=(replicas, replicas, ""))
     most = max((one[1] for one in needs), default=replicas)
-    return Wish(now, _whole(least, replicas), _whole(most, replicas), why)
+    return Recommendation(now, _whole(least, replicas), _whole(most, replicas), why)
 
 
 def _cpus_by_slot(tasks: Iterable[Task], load: Load, now: float) -> Collection[float]:
@@ -89,27 +89,27 @@ def _whole(need: float, replicas: int) -> int:
     return replicas if abs(need - replicas) <= _TOLERANCE * replicas else math.ceil(need)
 
 
-class Wishes:
-    """The recent wishes of one service."""
+class Recommendations:
+    """The recent recommendations of one service."""
 
     def __init__(self) -> None:
-        self._all: deque[Wish] = deque()
+        self._all: deque[Recommendation] = deque()
 
-    def add(self, new: Wish, window: float) -> None:
-        """Keep it for `window` seconds; and one older wish, which shows that the window is whole."""
-        if self._all and not 0 <= new.at - self._all[-1].at <= _LONGEST_GAP:
+    def add(self, new: Recommendation, window: float) -> None:
+        """Keep it for `window` seconds; and one older recommendation, which shows that the window is whole."""
+        if self._all and not 0 <= new.at - self._all[-1].at <= _MAX_GAP:
             self._all.clear()
-        # Of a run of equal wishes only the first and the last matter.
+        # Of a run of equal recommendations only the first and the last matter.
         if len(self._all) > 1 and all((one.least, one.most) == (new.least, new.most) for one in self._last_two()):
             self._all.pop()
         self._all.append(new)
         while len(self._all) > 1 and self._all[1].at <= new.at - window:
             self._all.popleft()
 
-    def _last_two(self) -> tuple[Wish, Wish]:
+    def _last_two(self) -> tuple[Recommendation, Recommendation]:
         return self._all[-1], self._all[-2]
 
-    def of_last(self, window: float) -> list[Wish]:
+    def of_last(self, window: float) -> list[Recommendation]:
         """Those that held in the last seconds, newest first; none if they do not reach back so far."""
         found = []
         for one in reversed(self._all):
@@ -125,17 +125,21 @@ def down_after(service: Service) -> float:
     return max(UP_AFTER, target.down_after.ToNanoseconds() / 1e9 if target.HasField("down_after") else DOWN_AFTER)
 
 
-def decide(service: Service, tasks: Collection[Task], wishes: Wishes, now: float) -> tuple[int, str] | None:
+def decide(
+    service: Service, tasks: Collection[Task], recommendations: Recommendations, now: float
+) -> tuple[int, str] | None:
     """Another number of replicas, or why a higher one is withheld; None = leave the status as it is."""
     spec, replicas = service.spec, replicas_of(service)
     if is_asleep(service):
         return (least, "it sleeps") if (least := within_bounds(spec, 0)) < replicas else None
-    if (recent := wishes.of_last(UP_AFTER)) and (more := within_bounds(spec, min(w.least for w in recent))) > replicas:
+    if (recent := recommendations.of_last(UP_AFTER)) and (
+        more := within_bounds(spec, min(w.least for w in recent))
+    ) > replicas:
         obstacle = _against_growth(service, tasks)
         return (replicas, f"it does not grow while {obstacle}") if obstacle else (more, recent[0].why)
     window = down_after(service)
     changed = seconds(service.scale.changes[-1].at) if service.scale.changes else 0.0
-    if (past := wishes.of_last(window)) and now - changed >= min(window, _BETWEEN_STEPS_DOWN):
+    if (past := recommendations.of_last(window)) and now - changed >= min(window, _BETWEEN_STEPS_DOWN):
         fewer = within_bounds(spec, max(replicas // 2, *(one.most for one in past)))
         if fewer < replicas:
             return fewer, past[0].why

@@ -24,8 +24,8 @@ from flota.v1.types_pb2 import UpdateStatus
 
 _log = structlog.get_logger("following")
 _BY = "follow-image"
-# Seconds between looks unless the spec says otherwise, and at most after errors.
-EVERY, _LONGEST_BACKOFF = 300.0, 3600.0
+# Seconds between polls unless the spec says otherwise, and at most after errors.
+EVERY, _MAX_BACKOFF = 300.0, 3600.0
 _AT_ONCE = 4
 # The media type of an answer with the id of a node's image in place of a digest.
 _IMAGE_ID = "application/vnd.oci.image.config.v1+json"
@@ -115,7 +115,7 @@ class FollowedImages(WatchLoop):
                 raise Unavailable("the tag leads to a node's own image, or its registry does not answer")
         except FlotaError as failure:
             found, error, errors = ResolveImageResponse(), str(failure), self._due[key][1] + 1
-        self._due[key] = self._clock.now() + max(every, min(every * 2.0 ** min(errors, 10), _LONGEST_BACKOFF)), errors
+        self._due[key] = self._clock.now() + max(every, min(every * 2.0 ** min(errors, 10), _MAX_BACKOFF)), errors
         for service_id in own:
             await self._act(service_id, found, error)
 
@@ -128,7 +128,7 @@ class FollowedImages(WatchLoop):
                 with self._operations.begin(caller_of(service.followed_image.owner)) as op:
                     await op.commit(lambda tx: _change(tx, op, service, found))
         except (Unavailable, OutOfSequence, StoreError):
-            # A rollback is decided again with the next look.
+            # A rollback is decided again with the next poll.
             return
         except FlotaError as failure:
             error = str(failure)

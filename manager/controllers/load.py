@@ -29,8 +29,8 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeState
 
 _log = structlog.get_logger("load")
-# Seconds between looks; between a node's reports, which is longer where the leader would get over 50 a second.
-_LOOK, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
+# Seconds between polls; between a node's reports, which is longer where the leader would get over 50 a second.
+_POLL_INTERVAL, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
 # Intervals after which a report says nothing about now.
 _FRESH_FOR = 2.5
 # Seconds for which a canary's requests gather. Each write makes a user's update of the service meet a newer version.
@@ -44,7 +44,7 @@ class _Measured:
 
     # Node → when it reported, and its requests a second.
     rates: dict[str, tuple[float, float]] = field(default_factory=dict)
-    wishes: autoscaling.Wishes = field(default_factory=autoscaling.Wishes)
+    recommendations: autoscaling.Recommendations = field(default_factory=autoscaling.Recommendations)
     # Requests of the canary's step that began at `counts.counted_since`.
     counts: Gate = field(default_factory=Gate)
     stored_at: float = 0.0
@@ -63,7 +63,7 @@ class LoadController(LoadServicer, WatchLoop):
         self._cpus: dict[str, tuple[float, float]] = {}
         # Node → the services in its last report.
         self._reported: dict[str, set[str]] = {}
-        self._next_look = 0.0
+        self._next_poll = 0.0
         # From when on every front door can have reported to this leader.
         self._heard_by = 0.0
 
@@ -124,13 +124,13 @@ class LoadController(LoadServicer, WatchLoop):
             self._services.pop(service.id, None)
 
     def _wake_at(self) -> float | None:
-        return self._next_look if self._services else None
+        return self._next_poll if self._services else None
 
     def _is_due(self) -> bool:
-        return bool(self._services) and not 0 < self._next_look - self._clock.now() <= _LOOK
+        return bool(self._services) and not 0 < self._next_poll - self._clock.now() <= _POLL_INTERVAL
 
     async def _round(self) -> float:
-        self._next_look = self._clock.now() + _LOOK
+        self._next_poll = self._clock.now() + _POLL_INTERVAL
         fresh = self._clock.now() - _FRESH_FOR * self._interval
         self._cpus = {task_id: sample for task_id, sample in self._cpus.items() if sample[0] >= fresh}
         is_partial = self._clock.now() < self._heard_by or any(map(_may_hide_requests, self._store.nodes))
@@ -159,8 +159,10 @@ class LoadController(LoadServicer, WatchLoop):
             return
         tasks = self._store.tasks.by("service", service_id)
         load = autoscaling.Load(sum(rate for _, rate in known.rates.values()), is_partial, self._cpus_of)
-        known.wishes.add(autoscaling.wish(service, tasks, load, now), autoscaling.down_after(service))
-        decided = autoscaling.decide(service, tasks, known.wishes, now)
+        known.recommendations.add(
+            autoscaling.recommendation(service, tasks, load, now), autoscaling.down_after(service)
+        )
+        decided = autoscaling.decide(service, tasks, known.recommendations, now)
         if decided is not None and decided != (replicas_of(service), service.scale.reason):
             await self._store.update(lambda tx: set_scale(tx, service, *decided, now))
 

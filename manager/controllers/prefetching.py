@@ -24,7 +24,7 @@ from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
 from flota.v1.objects_pb2 import Service, Task
 
 # As for a task: tries after a temporary fault, and seconds between them.
-_TRIES, _PAUSE = 10, 1.0
+_ATTEMPTS, _PAUSE = 10, 1.0
 # Seconds after which answers are stored although other nodes still fetch. Not at once: each write makes the version
 # stale that a user's next change of the service names.
 _STORED_WITHIN = 5.0
@@ -97,14 +97,14 @@ class Prefetcher(WatchLoop):
 
     async def _round(self) -> float:
         dirty, self._dirty = sorted(self._dirty), set()
-        groups, looked_at = [], 0
+        groups, checked_at = [], 0
         for service_id in dirty:
-            looked_at += self._store.tasks.count("service", service_id)
+            checked_at += self._store.tasks.count("service", service_id)
             if (changed := await self._advance(service_id)) is not None:
                 groups.append(Group(service_id, update=[changed]))
         refused, failed = await commit(self._store, groups)
         self._dirty |= refused | failed
-        return RETRY_DELAY if failed else looked_at * _REST_PER_TASK
+        return RETRY_DELAY if failed else checked_at * _REST_PER_TASK
 
     async def _advance(self, service_id: str) -> Service | None:
         """Begin and end calls; the service with new answers, if it is time to store them."""
@@ -137,7 +137,7 @@ class Prefetcher(WatchLoop):
                 self._changes.nudge()
 
     async def _ask(self, node_id: str, request: PrefetchImagesRequest) -> str:
-        tries = 0
+        attempts = 0
         while True:
             asked = PrefetchImagesRequest(references=request.references, registry_auth=request.registry_auth)
             with suppress(FlotaError):
@@ -146,8 +146,8 @@ class Prefetcher(WatchLoop):
                 await self._nodes.ask(node_id, "/flota.v1.Agent/PrefetchImages", asked, PrefetchImagesResponse)
             except FlotaError as error:
                 # A node that does not answer has not failed: it returns, or goes down and is not waited for.
-                tries += is_heard(self._store.nodes.get(node_id))
-                if tries == _TRIES or not isinstance(error, Unavailable | DeadlineExceeded):
+                attempts += is_heard(self._store.nodes.get(node_id))
+                if attempts == _ATTEMPTS or not isinstance(error, Unavailable | DeadlineExceeded):
                     return str(error)[:_LONGEST] or type(error).__name__
             else:
                 return ""

@@ -21,8 +21,8 @@ _log = structlog.get_logger("role")
 # SwarmKit's roleReconcileInterval.
 _RETRY = 5.0
 # Between two looks at whether a node has been told, and how long that is waited for.
-_LOOK = 0.05
-_PATIENCE = 10.0
+_POLL_INTERVAL = 0.05
+_TIMEOUT = 10.0
 
 
 class Membership(Protocol):
@@ -66,7 +66,7 @@ class RoleManager:
             while True:
                 pending = await self._reconcile()
                 try:
-                    wait = _LOOK if self._awaited else _RETRY
+                    wait = _POLL_INTERVAL if self._awaited else _RETRY
                     async with asyncio.timeout(wait if pending else None):
                         await changes.next()
                         changes.drain()
@@ -99,7 +99,7 @@ class RoleManager:
     def _must_await(self, node: Node) -> bool:
         """Whether to wait until the node's worker knows the managers that stay; not for ever, nor for a dead node."""
         now = asyncio.get_running_loop().time()
-        until = self._awaited.setdefault(node.id, now + _PATIENCE)
+        until = self._awaited.setdefault(node.id, now + _TIMEOUT)
         waits = node.status.state != NodeState.NODE_STATE_DOWN and now < until and not self._knows_managers(node.id)
         if not waits:
             del self._awaited[node.id]

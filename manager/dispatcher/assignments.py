@@ -41,7 +41,7 @@ from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkServic
 from flota.v1.network_options import PREDEFINED, is_encrypted
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_set_aside
+from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
 
@@ -92,7 +92,7 @@ class Assignments:
         self._networks_of_service: dict[str, set[str]] = {}
         self._endpoints: dict[str, Endpoint] = {}
         # Nodes that are DOWN: traffic avoids their tasks, whatever becomes of those.
-        self._silent: set[str] = set()
+        self._unreachable: set[str] = set()
         # The ingress network's id ("" = there is none), services that publish ports on it, nodes that can answer them.
         self._ingress = ""
         self._publishing: set[str] = set()
@@ -233,7 +233,7 @@ class Assignments:
         was, now = self._placements.get(task.id), None if new is None else _placement(new)
         if was != now:
             self._place(task, was, now)
-        is_settled = old is not None and is_set_aside(old) and not is_set_aside(task)
+        is_settled = old is not None and is_presumed_lost(old) and not is_presumed_lost(task)
         if now is not None and is_settled:
             self._set_peers(task)
         was_assigned, is_assigned = old is not None and _is_assigned(old), new is not None and _is_assigned(new)
@@ -305,11 +305,14 @@ class Assignments:
                 self._touch_peer(peer.network_id, task.id, Urgency.WITHDRAWN if withdrawn else Urgency.SPREAD)
 
     def _gets_traffic(self, task: Task) -> bool:
-        """Not while its node is silent. If it is set aside: from its node's return, unless a stand-in serves."""
-        if task.node_id in self._silent or not is_ready(as_sent(task)):
+        """Not while its node is unreachable.
+
+        If it is set aside: from its node's return, unless a replacement task serves.
+        """
+        if task.node_id in self._unreachable or not is_ready(as_sent(task)):
             return False
-        return not is_set_aside(task) or not any(
-            is_ready(other) and other.node_id not in self._silent
+        return not is_presumed_lost(task) or not any(
+            is_ready(other) and other.node_id not in self._unreachable
             for other in self._tables.tasks.by("slot", (task.service_id, task.slot or task.node_id))
         )
 
@@ -332,16 +335,16 @@ class Assignments:
             self._touch(holders, (("peer", network_id, task_id),), urgency)
 
     def _set_node(self, node: Node, removed: bool) -> None:
-        """Other nodes are told only if its address changed, and when it falls silent or returns."""
+        """Other nodes are told only if its address changed, and when it becomes unreachable or returns."""
         self._wan.set_node(node, removed)
         if self._apart.set_node(node.id, None if removed else standing_of(node, self._wan.policy)):
             self._tell_again(node.id)
         endpoint = None if removed else endpoint_of(node, self._wan.vtep_of(node))
         able = endpoint is not None and bool(endpoint.vtep) and node.status.state != NodeState.NODE_STATE_DOWN
         moved = self._endpoints.get(node.id) != endpoint
-        silent = not removed and node.status.state == NodeState.NODE_STATE_DOWN
-        if moved or silent != (node.id in self._silent):
-            (self._silent.add if silent else self._silent.discard)(node.id)
+        unreachable = not removed and node.status.state == NodeState.NODE_STATE_DOWN
+        if moved or unreachable != (node.id in self._unreachable):
+            (self._unreachable.add if unreachable else self._unreachable.discard)(node.id)
             if endpoint is None:
                 self._endpoints.pop(node.id, None)
             else:
@@ -485,7 +488,7 @@ def _differs(old: Task | None, new: Task | None) -> bool:
     assert new is not None
     return (
         old.desired_state != new.desired_state
-        or is_set_aside(old) != is_set_aside(new)
+        or is_presumed_lost(old) != is_presumed_lost(new)
         or old.endpoint != new.endpoint
         or old.networks != new.networks
         or old.spec != new.spec

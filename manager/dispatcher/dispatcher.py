@@ -97,7 +97,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
     def managers_changed(self) -> None:
         """The group of managers, which is no object of the store, has changed."""
         if self._term is not None:
-            self._term.look_at_managers()
+            self._term.check_managers()
 
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker was told of the present managers; False while this is unknown."""
@@ -146,7 +146,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         return ReportCloneResponse()
 
     def silent(self, node_id: str, seconds: float) -> None:
-        """The connection of a node to a manager is silent. No news for a manager that does not lead."""
+        """The connection of a node to a manager is unreachable. No news for a manager that does not lead."""
         if self._term is not None:
             self._term.silent(node_id, seconds)
 

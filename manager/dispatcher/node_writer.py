@@ -29,12 +29,12 @@ _log = structlog.get_logger("dispatcher")
 # Seconds between two transactions: a thousand workers that come back at once are some tens of them.
 _GAP = 0.01
 # Of descriptions in one transaction; the store takes 1.5 MB, and nodes have labels besides.
-_MOST_BYTES = 600_000
+_MAX_BYTES = 600_000
 State: TypeAlias = "NodeState.ValueType"
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class StatusChange:
     """What a node shall be. Description and address are None while nothing new is known."""
 
     state: State
@@ -49,7 +49,7 @@ class Wish:
     is_loss: bool = False
 
     @classmethod
-    def of(cls, state: State, reason: str, loss: Loss | None, offset: float) -> "Wish":
+    def of(cls, state: State, reason: str, loss: Loss | None, offset: float) -> "StatusChange":
         """For a change that presence found; `offset` turns its times into wall seconds."""
         if loss is None:
             return cls(state, reason)
@@ -64,20 +64,20 @@ class NodeWriter:
     def __init__(self, store: Store, clock: Clock) -> None:
         self._store = store
         self._clock = clock
-        self._wishes: dict[str, Wish] = {}
+        self._changes: dict[str, StatusChange] = {}
         self._waiters: defaultdict[str, list[asyncio.Future[None]]] = defaultdict(list)
         self._wake = asyncio.Event()
 
-    def want(self, node_id: str, wish: Wish) -> None:
+    def want(self, node_id: str, change: StatusChange) -> None:
         """Replaces what was wanted of the node before."""
-        if wish.description is not None:
-            wish = replace(wish, description=sanitizing.described(wish.description))
-        self._wishes[node_id] = wish
+        if change.description is not None:
+            change = replace(change, description=sanitizing.described(change.description))
+        self._changes[node_id] = change
         self._wake.set()
 
     async def written(self, node_id: str) -> None:
         """Wait until the store has what is wanted of the node now. Raises what `end` is given."""
-        if node_id in self._wishes:
+        if node_id in self._changes:
             waiter = asyncio.get_running_loop().create_future()
             self._waiters[node_id].append(waiter)
             await waiter
@@ -95,7 +95,7 @@ class NodeWriter:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while self._wishes:
+            while self._changes:
                 pause = _GAP if await self._write() else RETRY_DELAY
                 await asyncio.sleep(pause)
 
@@ -103,73 +103,73 @@ class NodeWriter:
         """Commit some of what is wanted; False when consensus cannot take it at the moment."""
         some = self._take()
 
-        def change(tx: Transaction) -> list[str]:
+        def write(tx: Transaction) -> list[str]:
             owners = sanitizing.Owners(self._store.nodes)
-            return [name for node_id, wish in some.items() if (name := self._apply(tx, node_id, wish, owners))]
+            return [name for node_id, change in some.items() if (name := self._apply(tx, node_id, change, owners))]
 
         try:
-            moved = await self._store.update(change)
+            moved = await self._store.update(write)
         except TransactionTooLarge as error:
             # Whatever it is, the states of nodes matter more than what they tell of themselves.
             _log.warning("the descriptions of nodes are not kept", reason=str(error), nodes=sorted(some))
-            for node_id, wish in some.items():
-                if self._wishes.get(node_id) is wish:
-                    self._wishes[node_id] = replace(wish, description=None)
-            return any(wish.description is not None for wish in some.values())
+            for node_id, change in some.items():
+                if self._changes.get(node_id) is change:
+                    self._changes[node_id] = replace(change, description=None)
+            return any(change.description is not None for change in some.values())
         except (StoreError, FlotaError) as error:
             _log.warning("cannot commit the state of nodes", reason=str(error), nodes=len(some))
             return False
         for name in moved:
             TRANSITIONS.labels(name).inc()
-        for node_id, wish in some.items():
+        for node_id, change in some.items():
             # Not if something newer is wanted by now.
-            if self._wishes.get(node_id) is wish:
-                del self._wishes[node_id]
+            if self._changes.get(node_id) is change:
+                del self._changes[node_id]
                 for waiter in self._waiters.pop(node_id, ()):
                     if not waiter.done():
                         waiter.set_result(None)
         return True
 
-    def _take(self) -> dict[str, Wish]:
+    def _take(self) -> dict[str, StatusChange]:
         """What goes into the next transaction."""
-        some: dict[str, Wish] = {}
+        some: dict[str, StatusChange] = {}
         size = 0
-        for node_id, wish in self._wishes.items():
-            size += wish.description.ByteSize() if wish.description is not None else 0
-            if len(some) == MAX_CHANGES_PER_TRANSACTION or (some and size > _MOST_BYTES):
+        for node_id, change in self._changes.items():
+            size += change.description.ByteSize() if change.description is not None else 0
+            if len(some) == MAX_CHANGES_PER_TRANSACTION or (some and size > _MAX_BYTES):
                 break
-            some[node_id] = wish
+            some[node_id] = change
         return some
 
-    def _apply(self, tx: Transaction, node_id: str, wish: Wish, owners: sanitizing.Owners) -> str:
+    def _apply(self, tx: Transaction, node_id: str, change: StatusChange, owners: sanitizing.Owners) -> str:
         """Give the node what it lacks; says the new state's name if that changed."""
         stored = tx.nodes.get(node_id)
         if stored is None:
             return ""
-        moves = stored.status.state != wish.state
-        description = wish.description if wish.description != stored.description else None
+        moves = stored.status.state != change.state
+        description = change.description if change.description != stored.description else None
         if description is not None:
-            description = self._own(description, node_id, wish.address or stored.status.address, owners)
+            description = self._own(description, node_id, change.address or stored.status.address, owners)
             description = description if description != stored.description else None
-        elsewhere = wish.address is not None and stored.status.address != wish.address
-        has_times = wish.replace_after is not None or wish.back_by is not None
+        elsewhere = change.address is not None and stored.status.address != change.address
+        has_times = change.replace_after is not None or change.back_by is not None
         if not (moves or description is not None or elsewhere or has_times):
             return ""
         changed = Node()
         changed.CopyFrom(stored)
         if moves:
-            _move(changed, wish, self._clock.now())
+            _move(changed, change, self._clock.now())
         if moves or has_times:
-            _set_times(changed.status, wish)
+            _set_times(changed.status, change)
         if description is not None:
             note_machine(changed, description, self._clock.now())
             changed.description.CopyFrom(description)
         if elsewhere:
-            changed.status.address = wish.address or ""
+            changed.status.address = change.address or ""
         tx.update(changed)
-        name = NodeState.Name(wish.state).removeprefix("NODE_STATE_").lower()
+        name = NodeState.Name(change.state).removeprefix("NODE_STATE_").lower()
         if moves:
-            _log.info("node", node_id=node_id, state=name, reason=wish.reason)
+            _log.info("node", node_id=node_id, state=name, reason=change.reason)
         return name if moves else ""
 
     def _own(self, told_of: NodeDescription, node_id: str, seen: str, owners: sanitizing.Owners) -> NodeDescription:
@@ -181,28 +181,28 @@ class NodeWriter:
         return description
 
 
-def _move(node: Node, wish: Wish, now: float) -> None:
+def _move(node: Node, change: StatusChange, now: float) -> None:
     status = node.status
-    if NodeState.NODE_STATE_READY in (status.state, wish.state):
+    if NodeState.NODE_STATE_READY in (status.state, change.state):
         drained = node.spec.availability == NodeAvailability.NODE_AVAILABILITY_DRAIN
-        status.drained_before = drained and wish.state != NodeState.NODE_STATE_READY
-    if wish.is_loss:
+        status.drained_before = drained and change.state != NodeState.NODE_STATE_READY
+    if change.is_loss:
         status.losses = status.losses + 1 if is_lost_again(node, now) else 1
         status.ClearField("returned_at")
-    elif wish.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):
+    elif change.state == NodeState.NODE_STATE_READY and status.losses and not status.HasField("returned_at"):
         status.returned_at.CopyFrom(timestamp(now))
-    status.state = wish.state
+    status.state = change.state
     status.since.CopyFrom(timestamp(now))
 
 
-def _set_times(status: NodeStatus, wish: Wish) -> None:
-    status.message = wish.reason
+def _set_times(status: NodeStatus, change: StatusChange) -> None:
+    status.message = change.reason
     status.ClearField("silent_since")
     status.ClearField("replace_after")
     status.ClearField("back_by")
-    if wish.silent_since is not None:
-        status.silent_since.CopyFrom(timestamp(wish.silent_since))
-    if wish.replace_after is not None:
-        status.replace_after.CopyFrom(timestamp(wish.replace_after))
-    if wish.back_by is not None:
-        status.back_by.CopyFrom(timestamp(wish.back_by))
+    if change.silent_since is not None:
+        status.silent_since.CopyFrom(timestamp(change.silent_since))
+    if change.replace_after is not None:
+        status.replace_after.CopyFrom(timestamp(change.replace_after))
+    if change.back_by is not None:
+        status.back_by.CopyFrom(timestamp(change.back_by))

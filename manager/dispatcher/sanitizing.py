@@ -12,19 +12,19 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.store.tables import Reader
-from flota.v1.address_ranges import MOST_RANGES, parsed
-from flota.v1.network_devices import MOST_DEVICES
-from flota.v1.node_addresses import MOST_KEYS, is_tunnel_key, node_address
-from flota.v1.node_reach import MOST_UNREACHED, is_private
+from flota.v1.address_ranges import MAX_RANGES, parsed
+from flota.v1.network_devices import MAX_DEVICES
+from flota.v1.node_addresses import MAX_KEYS, is_tunnel_key, node_address
+from flota.v1.node_reach import MAX_UNREACHED, is_private
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
 from flota.v1.plain_text import plain
 from flota.v1.types_pb2 import NodeState, Volume
 
-LONGEST_TEXT = 4096
+MAX_TEXT = 4096
 LARGEST_BYTES = 64 << 10
-_MOST_DOOR_FAULTS = 5
-MOST_ENTRIES = 10_000
-MOST_SUBNETS = 100
+_MAX_DOOR_FAULTS = 5
+MAX_ENTRIES = 10_000
+MAX_SUBNETS = 100
 LARGEST_DESCRIPTION = 256 << 10
 _SMALLEST_MTU = 1000
 _WIREGUARD = ("", "kernel", "wireguard-go")
@@ -40,7 +40,7 @@ def bound(message: Message) -> None:
             if field.message_type is not None and field.message_type.GetOptions().map_entry:
                 _bound_map(value)
                 continue
-            del value[MOST_ENTRIES:]
+            del value[MAX_ENTRIES:]
             if field.message_type is not None:
                 for one in value:
                     bound(one)
@@ -66,15 +66,15 @@ def described(told: NodeDescription) -> NodeDescription:
     result.CopyFrom(told)
     bound(result)
     result.data_path_address = node_address(result.data_path_address)
-    keys = [key for key in result.tunnel_keys if is_tunnel_key(key)][-MOST_KEYS:]
+    keys = [key for key in result.tunnel_keys if is_tunnel_key(key)][-MAX_KEYS:]
     del result.tunnel_keys[:]
     result.tunnel_keys.extend(keys)
     if result.HasField("reach"):
         _limit_reach(result.reach)
-    del result.subnets[MOST_SUBNETS:]
-    result.address_ranges[:] = map(str, parsed(result.address_ranges[:MOST_RANGES]))
-    result.bridge_subnets[:] = map(str, parsed(result.bridge_subnets[:MOST_SUBNETS]))
-    if len(result.network_devices) > MOST_DEVICES:
+    del result.subnets[MAX_SUBNETS:]
+    result.address_ranges[:] = map(str, parsed(result.address_ranges[:MAX_RANGES]))
+    result.bridge_subnets[:] = map(str, parsed(result.bridge_subnets[:MAX_SUBNETS]))
+    if len(result.network_devices) > MAX_DEVICES:
         # A part of them would keep tasks away from a node that has their device.
         del result.network_devices[:]
     if result.wireguard not in _WIREGUARD:
@@ -90,7 +90,7 @@ def _limit_reach(reach: NodeReach) -> None:
         reach.ClearField("key")
     # The smallest of all nodes is every network's.
     reach.mtu = max(reach.mtu, _SMALLEST_MTU)
-    del reach.unreached[MOST_UNREACHED:]
+    del reach.unreached[MAX_UNREACHED:]
 
 
 class Owners:
@@ -142,12 +142,12 @@ def _is_down(node: Node) -> bool:
 
 
 def _text(value: str) -> str:
-    return plain(value if len(value) <= LONGEST_TEXT else value[: LONGEST_TEXT - 1] + "…")
+    return plain(value if len(value) <= MAX_TEXT else value[: MAX_TEXT - 1] + "…")
 
 
 def _bound_map(value: dict[str, Any]) -> None:
     """Of texts to texts or numbers: all that nodes tell."""
-    for key in sorted(value)[MOST_ENTRIES:]:
+    for key in sorted(value)[MAX_ENTRIES:]:
         del value[key]
     for key, told in list(value.items()):
         kept = _text(told) if isinstance(told, str) else told
@@ -162,7 +162,7 @@ def _shorten(description: NodeDescription) -> None:
     room = LARGEST_DESCRIPTION
     if description.engine.ByteSize() > room // 4:
         description.engine.labels.clear()
-    for key in sorted(description.door_faults)[_MOST_DOOR_FAULTS:]:
+    for key in sorted(description.door_faults)[_MAX_DOOR_FAULTS:]:
         del description.door_faults[key]
     volumes = list(description.volumes)
     del description.volumes[:]

@@ -20,7 +20,7 @@ from flota.manager.task_status import note_start
 from flota.rpc.errors import FlotaError, InvalidArgument, PermissionDenied, Unavailable
 from flota.v1.dispatcher_pb2 import UpdateTaskStatusRequest
 from flota.v1.objects_pb2 import Task
-from flota.v1.task_states import is_set_aside, may_advance, short_name
+from flota.v1.task_states import is_presumed_lost, may_advance, short_name
 from flota.v1.types_pb2 import TaskState, TaskStatus
 
 Update = UpdateTaskStatusRequest.Update
@@ -172,7 +172,7 @@ class StatusWriter:
         if stored is None:
             return "gone"
         is_news = _is_news(stored.status, update.status)
-        confirms = update.status.confirmed and is_set_aside(stored)
+        confirms = update.status.confirmed and is_presumed_lost(stored)
         if not is_news and not confirms:
             return "old"
         changed = Task()

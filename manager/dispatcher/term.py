@@ -26,7 +26,7 @@ from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
 from flota.manager.dispatcher.networks.local_subnets import OfferedSubnets
-from flota.manager.dispatcher.node_writer import NodeWriter, State, Wish
+from flota.manager.dispatcher.node_writer import NodeWriter, State, StatusChange
 from flota.manager.dispatcher.outbox import Outbox, gap
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
@@ -49,7 +49,7 @@ _log = structlog.get_logger("dispatcher")
 # Seconds; only for clusters whose spec does not say.
 DEFAULT_PERIOD = 1.0
 # Seconds after which alarms are looked at, at the latest: they may have been set earlier.
-_LOOK = 0.25
+_POLL_INTERVAL = 0.25
 # Rounds of the event loop in which gRPC accepts a call (grpc/_cython/_cygrpc/aio/server.pyx.pxi).
 _ROUNDS = 5
 # Seconds by which a timer is late when this process has had no processor, and not just something else to do.
@@ -151,7 +151,7 @@ class Term:
         node = self._store.nodes.get(caller.node_id)
         if node is None:
             raise NotFound(f"node {caller.node_id} is not part of this cluster (any longer)")
-        self.look_at_managers()
+        self.check_managers()
         machine = Machine.of(request.description)
         self._check_claim(node, machine, caller.address)
         session, replaced = self._presence.open(node.id, request.session_id, self._time())
@@ -166,7 +166,7 @@ class Term:
             replaced.end(FailedPrecondition("another session of this node took this one's place"))
         description = request.description if request.HasField("description") else None
         address = _address_of(caller, node, request.description)
-        self._nodes.want(node.id, Wish(NodeState.NODE_STATE_READY, "", description, address or None))
+        self._nodes.want(node.id, StatusChange(NodeState.NODE_STATE_READY, "", description, address or None))
         REGISTRATIONS.inc()
         return session
 
@@ -223,7 +223,7 @@ class Term:
 
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker was told of the managers there are now; False without a session."""
-        self.look_at_managers()
+        self.check_managers()
         session = self._presence.current(node_id)
         return session is not None and session.managers == self._managers
 
@@ -249,7 +249,7 @@ class Term:
         session.end(None)
         reason = "its daemon stopped in order; its containers run on"
         back_by = self._clock.now() + RESTART_WITHIN
-        self._nodes.want(node_id, Wish(NodeState.NODE_STATE_DISCONNECTED, reason, back_by=back_by))
+        self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_DISCONNECTED, reason, back_by=back_by))
         await self._nodes.written(node_id)
 
     def heartbeat(
@@ -269,7 +269,7 @@ class Term:
             bound(images)
             self.images.put(node_id, images)
         if description is not None:
-            self._nodes.want(node_id, Wish(NodeState.NODE_STATE_READY, "", description))
+            self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_READY, "", description))
         return period
 
     def _host(self, node_id: str) -> str:
@@ -396,7 +396,7 @@ class Term:
                 self._note_node(event.object, event)
             elif isinstance(event.object, Cluster):
                 self._set_period()
-                self.look_at_managers()
+                self.check_managers()
                 if isinstance(event.old, Cluster) and (
                     event.old.floating_addresses != event.object.floating_addresses
                     or event.old.floating_address_successors != event.object.floating_address_successors
@@ -426,7 +426,7 @@ class Term:
         while True:
             period = self._presence.period
             alarm = self._presence.next_alarm()
-            wanted = min(self._time() + min(period / 2, _LOOK), alarm if alarm is not None else float("inf"))
+            wanted = min(self._time() + min(period / 2, _POLL_INTERVAL), alarm if alarm is not None else float("inf"))
             await asyncio.sleep(max(0.0, wanted - self._time()))
             now = self._time()
             if (late := now - wanted) > _STOOD_STILL:
@@ -445,7 +445,7 @@ class Term:
             await asyncio.sleep(0)
         return self._time() - began
 
-    def look_at_managers(self) -> None:
+    def check_managers(self) -> None:
         """Tell workers of a change: one that knows a single manager, as the others have just joined, depends on it."""
         managers, root_ca = self._ask_managers(), self._ask_root_ca()
         if managers != self._managers or root_ca != self._root_ca:
@@ -456,11 +456,13 @@ class Term:
 
     def _expect(self, node_id: str) -> None:
         if self._presence.expect(node_id, self._time()):
-            self._nodes.want(node_id, Wish(NodeState.NODE_STATE_UNKNOWN, "not heard of since the leader changed"))
+            self._nodes.want(
+                node_id, StatusChange(NodeState.NODE_STATE_UNKNOWN, "not heard of since the leader changed")
+            )
 
     def _moved(self, node_id: str, state: State, reason: str) -> None:
         self._nodes.want(
-            node_id, Wish.of(state, reason, self._presence.loss(node_id), self._clock.now() - self._time())
+            node_id, StatusChange.of(state, reason, self._presence.loss(node_id), self._clock.now() - self._time())
         )
 
     def _touch(self, nodes: Collection[str], keys: Iterable[Key], urgency: Urgency) -> None:

@@ -5,9 +5,9 @@ not read more. What had been written when it was asked for is passed on in order
 own in order, so what is no later than the last line of every node's buffer can go. A node that has caught up with what
 its tasks write (or cannot be asked) delays no other; from then on lines are passed on as they arrive.
 
-A node's part is `open` until it says that it has sent everything, or is given up. Without follow, nodes that are silent
-while the subscriber waits are given up with a warning; with follow a node that cannot be asked is only warned of, since
-it may come back: then it goes on after the last line it sent.
+A node's part is `open` until it says that it has sent everything, or is given up. Without follow, nodes that are
+unreachable while the subscriber waits are given up with a warning; with follow a node that cannot be asked is only
+warned of, since it may come back: then it goes on after the last line it sent.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ _MAX_TOGETHER = 16 << 20
 MAX_MESSAGE = 256 << 10
 # Seconds of silence after which a node has nothing more to say of what has ended.
 _LAST_LINES = 3.0
-# Seconds for which a following subscriber waits for the earlier lines of a silent node.
+# Seconds for which a following subscriber waits for the earlier lines of an unreachable node.
 _ORDER = 1.0
 # So that a moment that is waited for has passed.
 _MOMENT = 0.001
@@ -247,7 +247,7 @@ class Subscription:
         return message
 
     async def _wait(self) -> None:
-        """Until there is news; nodes that are silent for too long are warned of, or not waited for any longer."""
+        """Until there is news; nodes that are unreachable for too long are warned of, or not waited for any longer."""
         self._news.clear()
         deadlines = [deadline for asked in self._nodes.values() if (deadline := self._deadline(asked)) is not None]
         if self._until is not None and self._follows:
@@ -256,7 +256,7 @@ class Subscription:
             async with asyncio.timeout_at(min(deadlines, default=None)):
                 await self._news.wait()
         except TimeoutError:
-            self._skip_silent_nodes()
+            self._skip_unreachable_nodes()
 
     def _deadline(self, asked: _NodePart) -> float | None:
         """Until when the subscriber waits for this node; None if it does not."""
@@ -266,7 +266,7 @@ class Subscription:
             return asked.at + min(_ORDER, self._limit)
         return asked.at + self._limit if not self._follows or asked.part is Part.PENDING else None
 
-    def _skip_silent_nodes(self) -> None:
+    def _skip_unreachable_nodes(self) -> None:
         now = self._time()
         for node_id, asked in self._nodes.items():
             deadline = self._deadline(asked)

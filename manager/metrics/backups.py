@@ -24,10 +24,10 @@ class BackupMetrics:
         """Runs until cancelled."""
         while True:
             with suppress(WatchClosed), self._store.watch("backup_status") as changes:
-                self.look()
+                self.poll()
                 await changes.next()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Bring the gauges up to date."""
         found = {(one.volume, one.target, one.only_node_id): one for one in self._store.backup_statuses}
         for labels in self._shown - found.keys():

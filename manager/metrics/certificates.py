@@ -9,7 +9,7 @@ from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 from flota.manager.controllers.acme.expiry import listed
 from flota.manager.store import Store, WatchClosed
 
-# Seconds between looks: at least, and at most.
+# Seconds between polls: at least, and at most.
 _PAUSE, _PERIOD = 2.0, 60.0
 
 
@@ -29,12 +29,12 @@ class CertificateMetrics:
         """Runs until cancelled."""
         while True:
             with suppress(WatchClosed, TimeoutError), self._store.watch("secret", "service") as changes:
-                await self.look()
+                await self.poll()
                 async with asyncio.timeout(_PERIOD if self._shown else None):
                     await changes.next()
             await asyncio.sleep(_PAUSE)
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Bring the gauges up to date."""
         found = {(host, one.secret): one for one in await listed(self._store, time.time()) for host in one.needed_for}
         for labels in self._shown - found.keys():

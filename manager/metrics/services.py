@@ -16,7 +16,7 @@ from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.types_pb2 import NodeState, UpdateStatus
 
-# Seconds between looks.
+# Seconds between polls.
 _PERIOD = 1.0
 _STACK = "com.docker.stack.namespace"
 
@@ -56,7 +56,7 @@ class ServiceMetrics:
             for task in self._store.tasks.by("node", node.id):
                 self.note(task)
 
-    def look_at_all(self) -> None:
+    def check_all(self) -> None:
         """Look at all services anew: it is unknown which have changed."""
         self._changed.update(dict.fromkeys([*self._shown, *(service.id for service in self._store.services)]))
         self._news.set()
@@ -68,11 +68,11 @@ class ServiceMetrics:
             self._news.clear()
             changed, self._changed = self._changed, {}
             for service_id in changed:
-                self._look(service_id)
+                self._poll(service_id)
                 await asyncio.sleep(0)
             await asyncio.sleep(_PERIOD)
 
-    def _look(self, service_id: str) -> None:
+    def _poll(self, service_id: str) -> None:
         service = self._store.services.get(service_id)
         self._schedules.show(service_id, service)
         labels: tuple[str, ...] = ()

@@ -13,7 +13,7 @@ from flota.manager.metrics.volume_copies import CopyMetrics
 from flota.manager.store import Event, Store, WatchClosed
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_set_aside
+from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # How the metrics call the states.
@@ -71,14 +71,14 @@ class StoreMetrics:
         for node_state, count in Counter(node.status.state for node in self._store.nodes).items():
             self.nodes.labels(_NODE_STATES[node_state]).set(count)
         unwanted = self._store.tasks.by("desired_state", TaskState.TASK_STATE_SHUTDOWN)
-        self.set_aside.set(sum(map(is_set_aside, unwanted)))
+        self.set_aside.set(sum(map(is_presumed_lost, unwanted)))
         tables: dict[str, Sized] = {
             "service": self._store.services, "network": self._store.networks,
             "secret": self._store.secrets, "config": self._store.configs,
         }  # fmt: skip
         for word, table in tables.items():
             self.plain[word].set(len(table))
-        self._services.look_at_all()
+        self._services.check_all()
 
     def _note(self, events: Iterable[Event]) -> None:
         """Take over one transaction's events, with one change of a gauge for all tasks that went the same way."""
@@ -90,8 +90,8 @@ class StoreMetrics:
             if isinstance(event.object, Node):
                 self._services.note_node(event.object, event.old)
             elif isinstance(event.object, Task):
-                was = isinstance(event.old, Task) and is_set_aside(event.old)
-                set_aside += (not removed and is_set_aside(event.object)) - was
+                was = isinstance(event.old, Task) and is_presumed_lost(event.old)
+                set_aside += (not removed and is_presumed_lost(event.object)) - was
             if isinstance(event.object, Task | Node):
                 states = tasks if isinstance(event.object, Task) else nodes
                 if isinstance(event.old, Task | Node):

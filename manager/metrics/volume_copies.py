@@ -10,7 +10,7 @@ from flota.manager.clock import seconds
 from flota.manager.store import Store, WatchClosed
 from flota.manager.store.schema import ANY_COPIED
 
-# Seconds between looks while there are copies.
+# Seconds between polls while there are copies.
 _PERIOD = 1.0
 
 
@@ -29,11 +29,11 @@ class CopyMetrics:
         """Runs until cancelled."""
         while True:
             with suppress(WatchClosed), self._store.watch("volume_home") as changes:
-                while not self.look():
+                while not self.poll():
                     await changes.next()
             await asyncio.sleep(_PERIOD)
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Bring the gauges up to date; whether they show anything."""
         homes, now = self._store.volume_homes.by("copied", ANY_COPIED), time.time()
         ages = ((home, copy, now - seconds(copy.taken_at)) for home in homes for copy in home.copies)

@@ -28,7 +28,7 @@ M = TypeVar("M", bound=Message)
 # Seconds until a node has to have begun its answer.
 ANSWER_LIMIT = 5.0
 # More calls than that wait to be told to a node: it does not read.
-_MOST_WAITING = 1000
+_MAX_WAITING = 1000
 
 
 class _Call:
@@ -168,7 +168,7 @@ class NodeCalls(tasks_pb2_grpc.NodeCallsServicer):
         if not self._leads:
             raise Unavailable("this manager does not lead: try again")
         node_id = current_caller().node_id
-        listener: Pipe[NodeCall] = Pipe(_MOST_WAITING)
+        listener: Pipe[NodeCall] = Pipe(_MAX_WAITING)
         replaced = self._listeners.get(node_id)
         if replaced is not None:
             replaced.end(FailedPrecondition("another stream of this node took this one's place"))

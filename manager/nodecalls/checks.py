@@ -24,7 +24,7 @@ from flota.rpc.errors import FlotaError, NotFound, Unsupported
 from flota.specs.networks.required_tunnels import cuts_at
 from flota.specs.networks.subnets import collisions
 from flota.v1 import checks_pb2_grpc
-from flota.v1.address_ranges import MOST_RANGES, parsed, ranges_of
+from flota.v1.address_ranges import MAX_RANGES, parsed, ranges_of
 from flota.v1.checks_pb2 import (
     CheckedNode,
     CheckedPort,
@@ -172,7 +172,7 @@ class NetworkCheckCalls(checks_pb2_grpc.NetworkChecksServicer):
                 async for answer in it:
                     report = NetworkReport.FromString(answer)
                     report.node_id = node.id
-                    del report.address_ranges[MOST_RANGES:]
+                    del report.address_ranges[MAX_RANGES:]
                     report.clock_ahead_seconds = report.now.ToNanoseconds() / 1e9 - time.time()
                     return report
         except TimeoutError:

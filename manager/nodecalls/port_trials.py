@@ -12,7 +12,7 @@ from flota.v1.front_door import PORTS, THE_DOOR
 from flota.v1.objects_pb2 import Cluster, Node
 from flota.v1.types_pb2 import PortConfig
 
-MOST_PORTS = 100
+MAX_PORTS = 100
 
 
 def asker_of(target: Node, group: Sequence[Node]) -> Node:
@@ -29,8 +29,8 @@ def ports_of(tables: ReadTables, node: Node) -> list[CheckedPort]:
     found = [(port, THE_DOOR, "") for port in _door_ports(tables, node) if port not in taken]
     found += [(port, name, untried) for _, port, name, untried in ranked]
     ports = [CheckedPort(node_id=node.id, port=port, service=name, untried=why) for port, name, why in found]
-    for one in [one for one in ports if not one.untried][MOST_PORTS:]:
-        one.untried = f"beyond the first {MOST_PORTS}"
+    for one in [one for one in ports if not one.untried][MAX_PORTS:]:
+        one.untried = f"beyond the first {MAX_PORTS}"
     return ports
 
 
@@ -57,7 +57,7 @@ def _obstacle(port: PortConfig) -> str:
 
 
 def _door_ports(tables: ReadTables, node: Node) -> tuple[int, ...]:
-    """None of a door that has told of its own trouble."""
+    """None of a door that has told of its own problem."""
     cluster = next(iter(tables.clusters), Cluster())
     has_routes = any(one.spec.routes for one in (*tables.services, as_service(cluster)))
     answers = node_fits(cluster.spec.front_door_constraints, node) and not node.description.door_trouble

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from flota.manager.allocator.networks import LARGEST, may_grow
 from flota.manager.operations.references import publishes
 from flota.manager.store import ReadTables
-from flota.specs.services.replicas import most_replicas
+from flota.specs.services.replicas import max_replicas
 from flota.v1.control_pb2 import NetworkUse
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Network, Service
@@ -63,7 +63,7 @@ def too_small(tables: ReadTables, service: Service) -> Iterator[str]:
         if not (network.id in targets or (network.spec.ingress and publishes(spec))):
             continue
         use = use_of(tables, network)
-        needed = most_replicas(spec)
+        needed = max_replicas(spec)
         if spec.endpoint.mode == EndpointSpec.MODE_VIP and not (network.spec.ingress or is_in_lan(network.spec)):
             needed += 1
         size = max(use.size, LARGEST) if may_grow(network, cluster) else use.size

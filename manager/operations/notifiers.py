@@ -15,7 +15,7 @@ from flota.v1.front_door import NOTIFIER, PURPOSE
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Secret
 
-MOST_NOTIFIERS, LONGEST_URL = 32, 8192
+MAX_NOTIFIERS, MAX_URL = 32, 8192
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,39}")
 _SCHEME = re.compile(r"([a-zA-Z0-9]{1,30})://")
 
@@ -28,8 +28,8 @@ def check_request(name: str, url: str, topics: Sequence[str]) -> str:
         if topic not in TOPICS:
             allowed = f"allowed are {', '.join(TOPICS)}{did_you_mean(topic[:50], TOPICS)}"
             raise InvalidArgument.of("topic", topic[:50], allowed)
-    if len(url) > LONGEST_URL:
-        raise InvalidArgument.of("length of the URL", len(url), f"at most {LONGEST_URL} characters are allowed")
+    if len(url) > MAX_URL:
+        raise InvalidArgument.of("length of the URL", len(url), f"at most {MAX_URL} characters are allowed")
     if (scheme := _SCHEME.match(url)) is None:
         raise InvalidArgument("invalid URL: it must begin with a scheme, such as slack://, mailtos:// or jsons://")
     return scheme[1].lower()
@@ -47,8 +47,8 @@ def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str
     op.serialize()
     if tx.notifiers.by_name(name) is not None:
         raise AlreadyExists(f"notifier name {name!r} is taken")
-    if len(tx.notifiers) >= MOST_NOTIFIERS:
-        raise FailedPrecondition(f"the swarm has {MOST_NOTIFIERS} notifiers, which is the most: remove one")
+    if len(tx.notifiers) >= MAX_NOTIFIERS:
+        raise FailedPrecondition(f"the swarm has {MAX_NOTIFIERS} notifiers, which is the most: remove one")
     for other in tx.notifiers:
         if (tx.secrets.get(other.secret_id) or Secret()).spec.data == url.encode():
             raise AlreadyExists(f"notifier {other.name} has this URL: remove it first, to change its topics")

@@ -16,7 +16,7 @@ from flota.v1.types_pb2 import Version
 # Revisions kept for each service.
 KEPT = 10
 # Bytes of all of them; older ones go earlier when specs are large.
-MOST_BYTES = 400_000
+MAX_BYTES = 400_000
 
 
 def record(tx: Transaction, service: Service, why: str, now: float) -> None:
@@ -28,7 +28,7 @@ def record(tx: Transaction, service: Service, why: str, now: float) -> None:
     if stored is not None:
         history.CopyFrom(stored)
     append(history, service, why, now)
-    while len(history.revisions) > KEPT or (len(history.revisions) > 2 and history.ByteSize() > MOST_BYTES):
+    while len(history.revisions) > KEPT or (len(history.revisions) > 2 and history.ByteSize() > MAX_BYTES):
         # However often a service is scaled, the version before stays.
         is_needed = _version_before(history.revisions, service.spec) == history.revisions[0].number
         del history.revisions[1 if is_needed else 0]

@@ -106,12 +106,12 @@ def route_warnings(nodes: Iterable[Node], services: Iterable[Service], spec: Ser
     if not (nodes := list(nodes)):
         yield "no node answers routes: none fulfils the constraints of swarm update --front-door-constraint"
     yield from earlier_releases.outdated_nodes(nodes, spec)
-    troubles: dict[str, list[str]] = {}
+    problems: dict[str, list[str]] = {}
     for node in nodes:
         if node.description.door_trouble and node.status.state != NodeState.NODE_STATE_DOWN:
-            troubles.setdefault(node.description.door_trouble, []).append(node.description.hostname)
-    for trouble, names in troubles.items():
-        yield f"the front door does not answer on {', '.join(sorted(names))}: {trouble}"
+            problems.setdefault(node.description.door_trouble, []).append(node.description.hostname)
+    for problem, names in problems.items():
+        yield f"the front door does not answer on {', '.join(sorted(names))}: {problem}"
     for service in services:
         for port in service.endpoint.ports:
             if (

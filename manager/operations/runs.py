@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import TaskState, Version
 
 LEVEL = 4
 KEPT_RUNS = 20
-_LONGEST_MESSAGE = 300
+_MAX_MESSAGE = 300
 
 
 def follow_spec(tx: Transaction, op: Operation, changed: Service, stored: Service | None) -> None:
@@ -127,8 +127,8 @@ def plan_from(service: Service, now: float) -> None:
 def plan_after(status: ScheduleStatus, cron: Cron | None, until: float) -> None:
     status.planned_until.CopyFrom(timestamp(until))
     status.ClearField("next_at")
-    if cron is not None and (instant := cron.next_after(until)) is not None:
-        status.next_at.seconds = instant
+    if cron is not None and (scheduled_time := cron.next_after(until)) is not None:
+        status.next_at.seconds = scheduled_time
 
 
 def begin_run(service: Service, now: float, planned: int | None) -> None:
@@ -141,7 +141,7 @@ def begin_run(service: Service, now: float, planned: int | None) -> None:
 
 
 def end_run(status: ScheduleStatus, state: "JobRun.State.ValueType", now: float, why: str = "", code: int = 0) -> None:
-    run = JobRun(state=state, ended_at=timestamp(now), message=why[:_LONGEST_MESSAGE], exit_code=code)
+    run = JobRun(state=state, ended_at=timestamp(now), message=why[:_MAX_MESSAGE], exit_code=code)
     run.MergeFrom(status.active)
     for field in ("active", "active_spec", "active_spec_version"):
         status.ClearField(field)
@@ -152,7 +152,7 @@ def end_run(status: ScheduleStatus, state: "JobRun.State.ValueType", now: float,
 
 def pass_over(status: ScheduleStatus, state: "JobRun.State.ValueType", planned: int, why: str) -> None:
     """Record an instant that gets no run. Those in a row share one record, so that they do not push out the runs."""
-    run = JobRun(state=state, planned_at=timestamp(planned), message=why[:_LONGEST_MESSAGE])
+    run = JobRun(state=state, planned_at=timestamp(planned), message=why[:_MAX_MESSAGE])
     if status.history and (status.history[-1].state, status.history[-1].message) == (state, run.message):
         run.repeats = status.history.pop().repeats + 1
     _remember(status, run)

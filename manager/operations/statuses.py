@@ -17,7 +17,7 @@ from flota.v1.types_pb2 import NodeState, TaskState
 
 def status_of(service: Service, tasks: Collection[Task], node_of: Callable[[str], Node | None]) -> ServiceStatus:
     """Counts over the service's tasks. A task that gets no traffic does not count as running, though it may still be:
-    it is on its way out, or its node is silent.
+    it is on its way out, or its node is unreachable.
     """
     mode = mode_of(service.spec)
     job = is_job(service)

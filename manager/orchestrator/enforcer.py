@@ -123,12 +123,12 @@ class ConstraintEnforcer(WatchLoop):
     async def _round(self) -> float:
         now = self._clock.now()
         groups: list[Group] = []
-        looked_at = 0
+        checked_at = 0
         for node_id in list(self._dirty):
-            if looked_at >= _AT_ONCE:
+            if checked_at >= _AT_ONCE:
                 break
             del self._dirty[node_id]
-            looked_at += 1 + self._store.tasks.count("node", node_id)
+            checked_at += 1 + self._store.tasks.count("node", node_id)
             node = self._store.nodes.get(node_id)
             if node is not None:
                 groups += evicted(node, self._store, now)

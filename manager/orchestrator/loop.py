@@ -26,7 +26,7 @@ from flota.specs.defaults import UNKNOWN_MODE, mode_of
 from flota.specs.services.service_tasks import STOP, is_asleep, is_idle, is_outdated, is_scheduled, place_of
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_replica, is_set_aside, is_terminal
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 _MODES = {
@@ -197,9 +197,9 @@ class Orchestrator(WatchLoop):
         world.found_by = self._leads_since + LEADER_FOUND_WITHIN
         world.rollback_refusal = self._rollback_refusal
         groups: list[Group] = []
-        looked_at = 0
+        checked_at = 0
         for service_id in list(self._dirty)[:_SERVICES_AT_ONCE]:
-            if looked_at >= _TASKS_AT_ONCE:
+            if checked_at >= _TASKS_AT_ONCE:
                 break
             del self._dirty[service_id]
             tasks = self._store.tasks.count("service", service_id)
@@ -212,7 +212,7 @@ class Orchestrator(WatchLoop):
                 self._set_alarm(service_id, world.now + _ENDPOINT_WITHIN)
                 continue
             decision = decide(service_id, world)
-            looked_at += max(tasks, len(decision.groups))
+            checked_at += max(tasks, len(decision.groups))
             # One that is to go on at once has not been decided yet.
             is_whole = decision.wake_at is None or decision.wake_at > world.now
             self._decided_at[service_id] = world.now if is_whole else 0.0
@@ -316,7 +316,7 @@ class Orchestrator(WatchLoop):
             or old.room_after != task.room_after
         )
         awaited = told and (task.moves or task.standby or task.on_trial or self._is_updating(task.service_id))
-        # Whether it or its stand-in runs on depends on both.
+        # Whether it or its replacement task runs on depends on both.
         contested = old.HasField("set_aside") or (moved and bool(task.replaces) and self._is_contested(task))
         decided = (
             old.desired_state != task.desired_state or old.evicted != task.evicted or old.on_trial != task.on_trial
@@ -332,7 +332,7 @@ class Orchestrator(WatchLoop):
 
     def _is_contested(self, task: Task) -> bool:
         in_slot = self._store.tasks.by("slot", (task.service_id, task.slot or task.node_id))
-        return any(is_set_aside(one) and not is_gone(one, self._store.nodes.get(one.node_id)) for one in in_slot)
+        return any(is_presumed_lost(one) and not is_gone(one, self._store.nodes.get(one.node_id)) for one in in_slot)
 
     def _is_updating(self, service_id: str) -> bool:
         service = self._store.services.get(service_id)
@@ -344,7 +344,7 @@ class Orchestrator(WatchLoop):
         matters = not isinstance(old, Node) or event.kind != StoreAction.KIND_UPDATE or is_news_for_tasks(old, node)
         for task in self._store.tasks.by("node", node.id):
             # Where a task moves to has to be ready.
-            if matters or task.moves or is_set_aside(task) or not is_replica(task):
+            if matters or task.moves or is_presumed_lost(task) or not is_replica(task):
                 self._touch(task.service_id)
         if matters:
             for service_id in self._unplaced_moves.values():

@@ -85,7 +85,7 @@ def _still_needed(service: Service, slot: Sequence[Task]) -> set[str]:
     needed = {slot[-1].id, service.update_status.failed_task_id}
     resumed = [task for task in slot if task.HasField("resumed_at")]
     if resumed:
-        # It came after its stand-in.
+        # It came after its replacement task.
         needed.add(max(resumed, key=lambda task: seconds(task.resumed_at)).id)
     if (first := witness(service, slot)) is not None:
         needed.add(first.id)

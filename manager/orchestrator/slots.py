@@ -45,7 +45,7 @@ from flota.specs.services.restart_policy import STABLE_AFTER
 from flota.specs.services.service_tasks import has_done_its_work, is_job, is_outdated, was_stopped_with_its_service
 from flota.specs.volumes.writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.task_states import is_replica, is_set_aside, is_terminal
+from flota.v1.task_states import is_presumed_lost, is_replica, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState, UpdateStatus
 
 Key = int | str
@@ -186,7 +186,7 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
     node = world.node(task.node_id) if task.node_id else None
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return 0.0
-    if not replacing.is_away(node) or not replacing.may_run(task) or is_set_aside(task):
+    if not replacing.is_away(node) or not replacing.may_run(task) or is_presumed_lost(task):
         return 0.0
     at = replacing.lost_at(service, node, world.cluster)
     # A node that was DOWN under an earlier leader may have come back while there was none.
@@ -195,7 +195,10 @@ def _awaited_until(service: Service, task: Task, world: World) -> float:
 
 
 def give_up(service: Service, tasks: Iterable[Task], world: World, decision: Decision, why: str) -> None:
-    """Make tasks unwanted that belong to their node. Those of a silent node are set aside, when their time has come."""
+    """Make tasks unwanted that belong to their node.
+
+    Those of an unreachable node are set aside, when their time has come.
+    """
     for task in tasks:
         if task.desired_state > TaskState.TASK_STATE_COMPLETE:
             continue

@@ -533,8 +533,8 @@ class Raft:
         free = self.voted_for in (NO_MEMBER, sender) and (self.leader == NO_MEMBER or message.context == TRANSFER)
         grant = (free or (pre and message.term > self.term)) and self.log.is_up_to_date(message.index, message.log_term)
         kind = RaftMessage.TYPE_PRE_VOTE_RESPONSE if pre else RaftMessage.TYPE_VOTE_RESPONSE
-        silence = self._ticks_without_leader if grant and not pre else 0
-        self._send(sender, kind, term=message.term if grant else self.term, reject=not grant, silence=silence)
+        idle_time = self._ticks_without_leader if grant and not pre else 0
+        self._send(sender, kind, term=message.term if grant else self.term, reject=not grant, silence=idle_time)
         if grant and not pre:
             self._elapsed = 0
             self.voted_for = sender

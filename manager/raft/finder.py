@@ -21,8 +21,8 @@ from flota.v1.raft_pb2 import Member
 
 _log = structlog.get_logger("raft.finder")
 # Seconds between two searches: grows from the first to the second while they find nothing.
-_FIRST_PAUSE, _LONGEST_PAUSE = 1.0, 5.0
-_MOST_HINTS = 64
+_FIRST_PAUSE, _MAX_PAUSE = 1.0, 5.0
+_MAX_HINTS = 64
 
 
 class Finder:
@@ -50,7 +50,7 @@ class Finder:
             if address and address not in self._hints:
                 self._hints[address] = None
                 self._news.set()
-        while len(self._hints) > _MOST_HINTS:
+        while len(self._hints) > _MAX_HINTS:
             del self._hints[next(iter(self._hints))]
 
     async def run(self) -> None:
@@ -64,7 +64,7 @@ class Finder:
             self._news.clear()
             if self._missing():
                 await self._search()
-                pause = min(pause * 1.5, _LONGEST_PAUSE)
+                pause = min(pause * 1.5, _MAX_PAUSE)
             else:
                 pause = _FIRST_PAUSE
 

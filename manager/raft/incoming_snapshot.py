@@ -58,11 +58,11 @@ class IncomingSnapshot:
                 self._draft.discard()
 
         try:
-            asyncio.get_running_loop().run_in_executor(self._thread, discard).add_done_callback(_look_at)
+            asyncio.get_running_loop().run_in_executor(self._thread, discard).add_done_callback(_examine)
         except RuntimeError as error:
             _log.debug("a snapshot that was not wanted is left for the next start", reason=str(error))
 
 
-def _look_at(discarded: "asyncio.Future[None]") -> None:
+def _examine(discarded: "asyncio.Future[None]") -> None:
     if not discarded.cancelled() and (error := discarded.exception()) is not None:
         _log.warning("a snapshot that was not wanted cannot be removed", reason=str(error))

@@ -89,7 +89,7 @@ class StorageLocked(Exception):
 # Of RaftConfig, the same on all managers, in seconds: leases rest on them.
 TICK, ELECTION = 0.05, 0.6
 # Others promise a leader ELECTION less one tick. Clocks may differ in pace by 10 % before a read can be stale: NTP
-# turns them by 0.05 % at most, and quartz is better. That is LONGEST_LEASE, which the cluster's spec is held to.
+# turns them by 0.05 % at most, and quartz is better. That is MAX_LEASE, which the cluster's spec is held to.
 
 
 @dataclass(frozen=True)
@@ -101,7 +101,7 @@ class RaftConfig:
     # An election begins after one to two of these without a leader.
     election: float = ELECTION
     # Read lease: how long a leader serves reads without asking again after a heartbeat that a quorum answered, at most
-    # LONGEST_LEASE. 0: it always asks, and trusts no clock.
+    # MAX_LEASE. 0: it always asks, and trusts no clock.
     lease: float = 0.0
     # A proposal or read that has waited this long fails with NoQuorum: time for some elections, or a slow disk.
     patience: float = 3.0

@@ -34,9 +34,9 @@ from flota.v1.raft_pb2 import (
 from flota.v1.raft_pb2_grpc import RaftMembershipServicer
 
 _log = structlog.get_logger("raft.membership")
-_LOOK = 0.1
+_POLL_INTERVAL = 0.1
 # Without a learner, of which `join` tells: for our address.
-_LOOK_SELDOM = 0.5
+_SLOW_POLL_INTERVAL = 0.5
 # Before other tries to make a voter of a learner that did not answer.
 _PAUSE = 0.01
 # A learner this close to the leader's log is caught up.
@@ -74,10 +74,10 @@ class GroupChanges:
         """Promote learners that have caught up to voters, for ever; keep our address in the configuration current."""
         while True:
             if self._raft.conf.learners:
-                await self._next_words(_LOOK)
+                await self._next_words(_POLL_INTERVAL)
             else:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(_LOOK_SELDOM):
+                    async with asyncio.timeout(_SLOW_POLL_INTERVAL):
                         await self._joined.wait()
                 self._joined.clear()
             try:
@@ -88,7 +88,7 @@ class GroupChanges:
                     await self._report_own_address()
             except FlotaError as error:
                 _log.debug("a change of the group has to wait", reason=str(error))
-                await asyncio.sleep(_LOOK * 5)
+                await asyncio.sleep(_POLL_INTERVAL * 5)
 
     def heard(self) -> None:
         """Members have sent something: it may be what a change waits for."""
@@ -111,7 +111,7 @@ class GroupChanges:
             except MembershipRefused:
                 if attempt == _ATTEMPTS - 1:
                     raise
-                await asyncio.sleep(_LOOK / 2)
+                await asyncio.sleep(_POLL_INTERVAL / 2)
         raise AssertionError
 
     async def _promote(self) -> None:
@@ -151,7 +151,7 @@ class GroupChanges:
                 break
             except Unavailable as error:
                 _log.debug("a manager cannot be told of our address", manager=through, reason=str(error))
-        await asyncio.sleep(_LOOK * 5)
+        await asyncio.sleep(_POLL_INTERVAL * 5)
 
     def _known(self, raft_id: int) -> Member | None:
         return membership.find(self._raft.conf, raft_id)
@@ -237,7 +237,7 @@ class GroupChanges:
             here = [id for id in reachable if id in self._raft.respondents(round)]
             if has_quorum(wanted, here) or not has_quorum(wanted, reachable) or loop.time() >= limit:
                 return here
-            await self._next_words(_LOOK)
+            await self._next_words(_POLL_INTERVAL)
 
     async def _check_removal(self, member: Member) -> None:
         if member.raft_id not in self._raft.conf.voters:

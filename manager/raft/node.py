@@ -45,14 +45,14 @@ from flota.manager.raft.sender import Sender
 from flota.manager.raft.snapshotter import Snapshotter
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport import RaftTransport
-from flota.specs.rules.cluster import LONGEST_LEASE
+from flota.specs.rules.cluster import MAX_LEASE
 from flota.v1.raft_pb2 import ConfChange, ConfState, Entry, Member, RaftMessage
 from flota.v1.types_pb2 import Peer
 
 _log = structlog.get_logger("raft")
 _T = TypeVar("_T")
 # Seconds: a leader whose sync takes longer stops its heartbeats, so that the others elect another one.
-_DISK_PATIENCE = 2.0
+_DISK_TIMEOUT = 2.0
 
 
 class RaftNode:
@@ -242,7 +242,7 @@ class RaftNode:
         # The first tick may have come at once. A leader with a lease answers reads without asking a quorum at that
         # moment.
         ticks = self.raft.leaderless_ticks - 1
-        return max(0.0, ticks * self.config.tick - (LONGEST_LEASE if self.config.lease else 0.0))
+        return max(0.0, ticks * self.config.tick - (MAX_LEASE if self.config.lease else 0.0))
 
     @property
     def leader_address(self) -> str:
@@ -260,7 +260,7 @@ class RaftNode:
         return [Peer(node_id=member.node_id, address=member.address) for member in self.raft.conf.members]
 
     @property
-    def disk_trouble(self) -> str:
+    def disk_problem(self) -> str:
         """Why this member cannot write, and so takes no part; empty when it can."""
         return self._disk.trouble
 
@@ -278,7 +278,7 @@ class RaftNode:
     async def leadership(self) -> AsyncIterator[bool]:
         """Whether we lead: now, and whenever that changes. Ends when the node stops.
 
-        A leadership lost and won again between two looks is reported as False, True.
+        A leadership lost and won again between two polls is reported as False, True.
         """
         led_term: int | None = None
         async for term in self._follow(lambda: self.led_term):
@@ -295,14 +295,14 @@ class RaftNode:
         """`peers`, now and whenever they change. Ends when the node stops."""
         return self._follow(lambda: self.peers)
 
-    def troubles(self) -> AsyncIterator[str]:
-        """`disk_trouble`, now and whenever it changes. Ends when the node stops."""
+    def problems(self) -> AsyncIterator[str]:
+        """`disk_problem`, now and whenever it changes. Ends when the node stops."""
         return self._follow(lambda: self._disk.trouble)
 
-    async def _follow(self, look: Callable[[], _T]) -> AsyncIterator[_T]:
+    async def _follow(self, poll: Callable[[], _T]) -> AsyncIterator[_T]:
         seen: list[_T] = []
         while not self._stopping:
-            if (found := [look()]) == seen:
+            if (found := [poll()]) == seen:
                 await self._changed.wait()
             else:
                 seen = found
@@ -321,12 +321,12 @@ class RaftNode:
 
         return await self._until(address)
 
-    async def _until(self, look: Callable[[], _T | None]) -> _T:
-        """What `look` returns, once that is not None. Raises NoQuorum, Stopping."""
+    async def _until(self, poll: Callable[[], _T | None]) -> _T:
+        """What `poll` returns, once that is not None. Raises NoQuorum, Stopping."""
         limit = time.monotonic() + self.config.patience
         while not self._stopping:
             pause = self.quorum.next_check_in(limit)
-            if (found := look()) is not None:
+            if (found := poll()) is not None:
                 return found
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
@@ -525,14 +525,14 @@ class RaftNode:
     def _set_clock(self) -> None:
         """Leases need a clock that runs while this process, or the whole machine, sleeps."""
         self.raft.clock = time.clock_gettime(time.CLOCK_BOOTTIME) / self.config.tick
-        self.raft.lease_ticks = min(self.config.lease, LONGEST_LEASE) / self.config.tick
+        self.raft.lease_ticks = min(self.config.lease, MAX_LEASE) / self.config.tick
 
     def _send_urgent(self) -> None:
         """Called while the disk is at work. A leader whose disk hangs or fails sends nothing, so it is replaced."""
         since = self._disk.busy_since
         if since is None or self._disk.trouble:
             return
-        if self.raft.role is not Role.LEADER or time.monotonic() - since < _DISK_PATIENCE:
+        if self.raft.role is not Role.LEADER or time.monotonic() - since < _DISK_TIMEOUT:
             self._sender.send(self.raft.urgent())
 
     def _fail_stalled_proposals(self) -> None:

@@ -2,8 +2,8 @@
 
 Theory of operation. Members hear from each other several times a second (heartbeats, or the transport's keepalives).
 While a quorum, or the leader, was heard within `silence`, callers wait: for an election, for a slow disk, at most
-`patience`. Once neither was, nothing can be committed, and callers are told at once which members are missing. So an
-election causes no errors, and the loss of a quorum delays no caller by more than `silence`. A process that was
+`timeout_seconds`. Once neither was, nothing can be committed, and callers are told at once which members are missing.
+So an election causes no errors, and the loss of a quorum delays no caller by more than `silence`. A process that was
 suspended first reads what arrived meanwhile, and one that has just started gives the others time to start, too.
 """
 
@@ -26,11 +26,11 @@ class QuorumWatch:
 
     def __init__(self, raft: Raft, transport: RaftTransport, disk: LogWriter, config: RaftConfig) -> None:
         self._raft, self._transport, self._disk = raft, transport, disk
-        self._patience, self.silence = config.patience, config.silence
+        self._timeout, self.silence = config.patience, config.silence
         # A node's name, for messages.
         self.name_of: Callable[[str], str] = lambda node_id: node_id
-        # A member that was never heard from since we started gets more time than one that falls silent: it may be
-        # starting.
+        # A member that was never heard from since we started gets more time than one that becomes unreachable: it may
+        # be starting.
         self._startup_grace_until = time.monotonic() + config.patience
         self._resumed_at = _NEVER
         # Until then callers wait: a quorum, or the leader, was heard from lately.
@@ -62,7 +62,7 @@ class QuorumWatch:
             voter=membership.may_vote(raft.conf, id),
             leader=id == raft.leader,
             reachable=self.takes_part(id),
-            trouble=self._trouble_of(id),
+            trouble=self._problem_of(id),
             behind=max(0, raft.log.committed - match),
         )
 
@@ -72,7 +72,7 @@ class QuorumWatch:
         It may be gone all the same: a connection outlives the other machine's loss of power by seconds.
         """
         way = raft_id == self._raft.id or self._transport.reachable(raft_id)
-        return way and not self._trouble_of(raft_id)
+        return way and not self._problem_of(raft_id)
 
     def takes_part(self, raft_id: int) -> bool:
         """`may_take_part`, and it was heard from lately."""
@@ -85,8 +85,8 @@ class QuorumWatch:
         there = (member.raft_id for member in self._raft.conf.members if member.address == address)
         return any(self._last_heard(raft_id) >= since for raft_id in there)
 
-    def _trouble_of(self, raft_id: int) -> str:
-        return self._disk.trouble if raft_id == self._raft.id else self._transport.trouble_of(raft_id)
+    def _problem_of(self, raft_id: int) -> str:
+        return self._disk.trouble if raft_id == self._raft.id else self._transport.problem_of(raft_id)
 
     def _last_heard(self, raft_id: int) -> float:
         if raft_id == self._raft.id:
@@ -130,7 +130,7 @@ class QuorumWatch:
         missing = ", ".join(self._describe(member) for member in members if member not in here) or "none"
         if has_quorum(self._raft.conf, [member.raft_id for member in here]):
             return NoQuorum(
-                f"the managers did not agree within {self._patience:g} s: try again. Reachable: {reachable}. "
+                f"the managers did not agree within {self._timeout:g} s: try again. Reachable: {reachable}. "
                 f"Missing: {missing}"
             )
         voters, all_voters = (sum(member.voter for member in some) for some in (here, members))
@@ -141,5 +141,5 @@ class QuorumWatch:
         )
 
     def _describe(self, status: MemberStatus) -> str:
-        trouble = f", its disk refuses: {status.trouble}" if status.trouble else ""
-        return f"{self.name_of(status.node_id)} ({status.address}{trouble})"
+        problem = f", its disk refuses: {status.trouble}" if status.trouble else ""
+        return f"{self.name_of(status.node_id)} ({status.address}{problem})"

@@ -32,7 +32,7 @@ _MAGIC = b"FLRG"
 _HEAD = struct.Struct("<4sIQII")
 _ALIGN = 8
 # Bytes of a file's first record, at most.
-_LONGEST_HEAD = 4096
+_MAX_HEAD = 4096
 CURE = (
     "the log is damaged and entries this manager promised to keep may be lost; demote it on another manager, run "
     "flota swarm leave --force here and join again, or restore a backup"
@@ -82,7 +82,7 @@ def read_record(file: BinaryIO, left: int) -> tuple[int, bytes, int] | None:
 def key_of(path: Path) -> str:
     """Id of the data key that a segment or snapshot is sealed with; empty when its head is incomplete."""
     with path.open("rb") as file:
-        found = decode_record(memoryview(file.read(_LONGEST_HEAD)), 0)
+        found = decode_record(memoryview(file.read(_MAX_HEAD)), 0)
     return LogFileHeader.FromString(bytes(found[1])).key_id if found is not None else ""
 
 

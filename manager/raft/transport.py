@@ -40,7 +40,7 @@ _BATCH_MESSAGES = 512
 _BATCH_BYTES = 8 << 20
 _QUEUE_BYTES = 64 << 20
 _FIRST_PAUSE = 0.05
-_LONGEST_PAUSE = 1.0
+_MAX_PAUSE = 1.0
 # Seconds between two keepalives on an idle stream, at most.
 _KEEPALIVE = 0.2
 _CONNECT = 2.0
@@ -97,7 +97,7 @@ class _Peer:
                         self._queued_bytes = 0
             self._own.raft.report_unreachable(self.member.raft_id)
             await asyncio.sleep(pause * self._random.uniform(0.5, 1.5))
-            pause = min(pause * 2, _LONGEST_PAUSE)
+            pause = min(pause * 2, _MAX_PAUSE)
 
     async def _converse(self, call: Any) -> None:
         writing = asyncio.create_task(self._write(call))
@@ -117,7 +117,7 @@ class _Peer:
         own = self._own
         hello = RaftMessage(to=self.member.raft_id)
         setattr(hello, "from", own.raft.id)
-        await call.write(RaftBatch(messages=[hello], sender=own.member, trouble=own.disk_trouble, feature_level=LEVEL))
+        await call.write(RaftBatch(messages=[hello], sender=own.member, trouble=own.disk_problem, feature_level=LEVEL))
         loop = asyncio.get_running_loop()
         while True:
             if not self._queue:
@@ -138,7 +138,7 @@ class _Peer:
             batch.append(message)
             size += message.ByteSize()
         self._queued_bytes = max(0, self._queued_bytes - size)
-        return RaftBatch(messages=batch, trouble=self._own.disk_trouble)
+        return RaftBatch(messages=batch, trouble=self._own.disk_problem)
 
     async def _read(self, call: Any) -> None:
         while (reply := await call.read()) is not grpc.aio.EOF:
@@ -232,9 +232,9 @@ class RaftTransport:
         """When (time.monotonic) this member last sent something while it took part; minus infinity for never."""
         return self.servicer.heard.get(raft_id, float("-inf"))
 
-    def trouble_of(self, raft_id: int) -> str:
+    def problem_of(self, raft_id: int) -> str:
         """Why this member, although it answers, takes no part; empty when it does."""
-        return self.servicer.troubles.get(raft_id, "")
+        return self.servicer.problems.get(raft_id, "")
 
     def send(self, message: RaftMessage) -> None:
         """Queue a message; it is dropped when its member cannot be reached."""

@@ -40,7 +40,7 @@ class Receiver(Protocol):
     member: Member
 
     @property
-    def disk_trouble(self) -> str:
+    def disk_problem(self) -> str:
         """Why this member cannot write, and so takes no part; empty when it can."""
 
     def receive(self, messages: Iterable[RaftMessage]) -> None:
@@ -72,7 +72,7 @@ class TransportServicer(RaftTransportServicer):
         self._begun = asyncio.Event()
         # When each member last sent something while it took part, and why others do not take part.
         self.heard: dict[int, float] = {}
-        self.troubles: dict[int, str] = {}
+        self.problems: dict[int, str] = {}
         # Feature levels of the members' releases, as they last said.
         self.levels: dict[int, int] = {}
 
@@ -114,14 +114,14 @@ class TransportServicer(RaftTransportServicer):
                 if batch.messages:
                     receiver.receive([message for message in batch.messages if message.to == receiver.raft.id])
         finally:
-            self.troubles.pop(sender, None)
+            self.problems.pop(sender, None)
 
-    def _note(self, sender: int, trouble: str) -> None:
-        if trouble:
-            self.troubles[sender] = trouble
+    def _note(self, sender: int, problem: str) -> None:
+        if problem:
+            self.problems[sender] = problem
         else:
             self.heard[sender] = time.monotonic()
-            self.troubles.pop(sender, None)
+            self.problems.pop(sender, None)
 
     async def SendSnapshot(self, request_iterator: Any, context: Any) -> SnapshotReply:
         """Take one snapshot."""

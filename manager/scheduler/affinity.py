@@ -32,7 +32,7 @@ class Affinities:
         if self._ids.get(name) != service.id:
             self._ids[name] = service.id
             self._names[service.id] = name
-            self._look_again()
+            self._recheck()
         wanted = affinities_of(service.spec.task.placement.constraints)
         avoids = frozenset(each.service for each in wanted if not each.same)
         near = frozenset(each.service for each in wanted if each.same)
@@ -41,14 +41,14 @@ class Affinities:
             self._nodes.room += 1
         if near != self._near.get(service.id, frozenset()):
             self._near[service.id] = near
-            self._look_again()
+            self._recheck()
 
     def forget(self, service_id: str) -> None:
         """A service is gone."""
         self._ids.pop(self._names.pop(service_id, ""), None)
         self._set_avoids(service_id, frozenset())
         self._near.pop(service_id, None)
-        self._look_again()
+        self._recheck()
 
     def _set_avoids(self, service_id: str, names: frozenset[str]) -> None:
         for name in self._avoids.pop(service_id, ()):
@@ -58,7 +58,7 @@ class Affinities:
         if names:
             self._avoids[service_id] = names
 
-    def _look_again(self) -> None:
+    def _recheck(self) -> None:
         """A task of these services makes room for others that want to be beside it."""
         self._nodes.attracting = {
             self._ids[name] for names in self._near.values() for name in names if name in self._ids

@@ -69,7 +69,7 @@ class Demand:
     despite_pressure: bool = False
     # Its volume has yet to leave the drained node that is asked about.
     despite_drain: bool = False
-    # Unsteady nodes, if the task is to take the place of one that still runs.
+    # Flapping nodes, if the task is to take the place of one that still runs.
     avoided: frozenset[str] = frozenset()
 
     @classmethod

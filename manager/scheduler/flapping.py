@@ -12,15 +12,15 @@ _NONE: frozenset[str] = frozenset()
 
 
 def avoided_by(task: Task, nodes: NodeSet, tables: ReadTables, now: float) -> frozenset[str]:
-    """A healthy task does not give way to one on an unsteady node, unless it runs there itself."""
+    """A healthy task does not give way to one on a flapping node, unless it runs there itself."""
     if task.node_id or not has_time(task):
         return _NONE
-    unsteady = nodes.unsteady(now)
+    flapping = nodes.flapping(now)
     former = tables.nodes.get(task.former_node_id)
-    if task.moves and former is not None and (former.id in unsteady or former.description.shutting_down):
+    if task.moves and former is not None and (former.id in flapping or former.description.shutting_down):
         # It risks no more there than where it is.
         return _NONE
-    return frozenset(unsteady - {task.former_node_id})
+    return frozenset(flapping - {task.former_node_id})
 
 
 def avoiding(demand: Demand, avoided: frozenset[str]) -> Demand:

@@ -42,7 +42,7 @@ _TRANSACTIONS_AT_ONCE = 4
 # Placed in one go, which holds up the event loop: some hundredths of a second.
 _TASKS_AT_ONCE = 5000
 _WANTED = TaskState.TASK_STATE_RUNNING
-# Seconds between looks at old failures.
+# Seconds between checks of old failures.
 _FORGET_EVERY = 60.0
 
 
@@ -167,11 +167,11 @@ class Scheduler(WatchLoop):
     # Decisions.
 
     def _wake_at(self) -> float | None:
-        return self._nodes.next_steady
+        return self._nodes.next_stable
 
     def _is_due(self) -> bool:
         # A node that has become steady is room.
-        self._nodes.unsteady(self._clock.now())
+        self._nodes.flapping(self._clock.now())
         if self._stuck and self._nodes.room != self._room_seen:
             self._waiting |= self._stuck
             self._stuck.clear()

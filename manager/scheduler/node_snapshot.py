@@ -20,7 +20,7 @@ _SLICE = 1000
 
 
 @dataclass
-class Picture:
+class NodeSnapshot:
     """All nodes, what is free on each, and the affinities of services."""
 
     nodes: NodeSet
@@ -35,24 +35,24 @@ class Picture:
         return demand if self.tables is None else homes.bound(demand, task, self.tables)
 
 
-async def picture_of(tables: ReadTables) -> Picture:
+async def snapshot_of(tables: ReadTables) -> NodeSnapshot:
     """Make one of the tables as they are now."""
     nodes, services, tasks = list(tables.nodes), list(tables.services), list(tables.tasks)
     cluster = next(iter(tables.clusters), None)
     node_set = NodeSet()
     node_set.put_cluster(cluster)
     strategy = cluster.spec.strategy if cluster is not None else SPREAD
-    picture = Picture(node_set, Affinities(node_set), strategy, tables.networks.get, tables)
+    snapshot = NodeSnapshot(node_set, Affinities(node_set), strategy, tables.networks.get, tables)
     for at, node in enumerate(nodes):
         node_set.put_node(node)
         if at % _SLICE == _SLICE - 1:
             await asyncio.sleep(0)
     for service in services:
-        picture.affinities.note(service)
+        snapshot.affinities.note(service)
     for at, task in enumerate(tasks):
         node_set.put_task(task)
         if task.status.state in (TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_REJECTED):
             node_set.note_failure(task)
         if at % _SLICE == _SLICE - 1:
             await asyncio.sleep(0)
-    return picture
+    return snapshot

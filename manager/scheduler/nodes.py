@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from flota.manager.availability import availability, steady_from
+from flota.manager.availability import availability, stable_from
 from flota.manager.clock import seconds
 from flota.manager.scheduler.demand import Demand, GenericPool, Port, host_ports
 from flota.manager.scheduler.sides import Sides
@@ -19,7 +19,7 @@ from flota.specs.networks.required_tunnels import ALONE, standing_of
 from flota.v1.network_devices import has_device
 from flota.v1.objects_pb2 import Cluster, Node, Task
 from flota.v1.platforms import platform_fits
-from flota.v1.task_states import is_set_aside
+from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import GenericResource, NodeAvailability, NodeState, NodeTunnels, TaskState
 
 # Seconds a failure counts, and how many make a node the last choice (SwarmKit's monitorFailures and maxFailures).
@@ -130,7 +130,7 @@ class NodeSet:
         self._sides = Sides()
         # An epoch, and the oldest node in it.
         self._oldest = (-1, "")
-        self._steady_from: dict[str, float] = {}
+        self._stable_from: dict[str, float] = {}
         self._held: dict[str, Held] = {}
         self._on_node: dict[str, set[str]] = {}
 
@@ -144,8 +144,8 @@ class NodeSet:
         held = [self._held[task_id] for task_id in self._on_node.get(node.id, ())]
         info.describe(node, held)
         self._sides.put(node, self._tunnels)
-        if at := steady_from(node):
-            self._steady_from[node.id] = at
+        if at := stable_from(node):
+            self._stable_from[node.id] = at
         self.epoch += 1
         self.room += 1
 
@@ -169,27 +169,27 @@ class NodeSet:
 
     def last_choice(self, demand: Demand, now: float) -> set[str]:
         """The nodes that get such a task only if no other can take it."""
-        found, nodes = self.unsteady(now), self.nodes
+        found, nodes = self.flapping(now), self.nodes
         if demand.plain_networks:
             found |= self._sides.last_choice(lambda one: nodes[one].active, lambda one: self.is_cut_off(nodes[one]))
         return found
 
-    def unsteady(self, now: float) -> set[str]:
+    def flapping(self, now: float) -> set[str]:
         """The nodes that were lost again and again a short while ago; none if that is true of most."""
-        for node_id in [node_id for node_id, at in self._steady_from.items() if at <= now]:
-            del self._steady_from[node_id]
+        for node_id in [node_id for node_id, at in self._stable_from.items() if at <= now]:
+            del self._stable_from[node_id]
             self.room += 1
-        if len(self._steady_from) > max(1, len(self.nodes) // 2):
+        if len(self._stable_from) > max(1, len(self.nodes) // 2):
             # Then the network is at fault, and avoiding them would gather all replicas on the few others.
             return set()
-        return set(self._steady_from)
+        return set(self._stable_from)
 
     @property
-    def next_steady(self) -> float | None:
+    def next_stable(self) -> float | None:
         """When the next node is steady again (wall seconds); it may be over."""
-        return min(self._steady_from.values(), default=None)
+        return min(self._stable_from.values(), default=None)
 
-    def _note_set_aside(self, task_id: str, node_id: str, is_so: bool) -> None:
+    def _note_presumed_lost(self, task_id: str, node_id: str, is_so: bool) -> None:
         there = self.set_aside.get(node_id)
         if is_so and there is None:
             self.set_aside[node_id] = {task_id}
@@ -211,7 +211,7 @@ class NodeSet:
             self._note_volumes(node_id, info.volumes, frozenset())
         for task_id in list(self._on_node.get(node_id, ())):
             self.release(task_id)
-        self._steady_from.pop(node_id, None)
+        self._stable_from.pop(node_id, None)
         self.epoch += 1
 
     def _note_volumes(self, node_id: str, before: frozenset[str], now: frozenset[str]) -> None:
@@ -241,7 +241,7 @@ class NodeSet:
             return
         active = task.desired_state <= TaskState.TASK_STATE_COMPLETE
         if self.set_aside or not active:
-            self._note_set_aside(task.id, task.node_id, is_set_aside(task))
+            self._note_presumed_lost(task.id, task.node_id, is_presumed_lost(task))
         if held is not None and held.node_id == task.node_id:
             if held.active != active:
                 held.active = active
@@ -321,7 +321,7 @@ class NodeSet:
         if held is None:
             return
         self._on_node[held.node_id].discard(task_id)
-        self._note_set_aside(task_id, held.node_id, False)
+        self._note_presumed_lost(task_id, held.node_id, False)
         if held.active:
             self._count(held, -1)
         info = self.nodes.get(held.node_id)

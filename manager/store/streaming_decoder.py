@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from google.protobuf.message import DecodeError
 
 _VARINT, _FIXED64, _BYTES, _FIXED32 = 0, 1, 2, 5
-_LONGEST_VARINT = 10
+_MAX_VARINT = 10
 
 
 def whole_fields(pieces: Iterable[bytes]) -> Iterator[bytes]:
@@ -53,10 +53,10 @@ def _end_of_fields(data: bytes) -> int:
 def _varint(data: bytes, at: int) -> tuple[int, int] | None:
     """A number and where it ends; None when it is not all there."""
     value = 0
-    for shift, byte in enumerate(data[at : at + _LONGEST_VARINT]):
+    for shift, byte in enumerate(data[at : at + _MAX_VARINT]):
         value |= (byte & 0x7F) << (7 * shift)
         if byte < 0x80:
             return value, at + shift + 1
-    if len(data) - at >= _LONGEST_VARINT:
+    if len(data) - at >= _MAX_VARINT:
         raise DecodeError(f"offset {at}: no number")
     return None

@@ -1,8 +1,8 @@
 """Keeps the homes of volumes true after the placement that set them (volumes/homes.py).
 
 A home is where its writer ran last. That gives homes to the volumes of an upgraded swarm, and takes a home
-back when a task that was set aside runs on instead of its stand-in. A node that was removed and has joined again under
-its hostname gets its homes back. A home without a volume is deleted.
+back when a task that was set aside runs on instead of its replacement task. A node that was removed and has joined
+again under its hostname gets its homes back. A home without a volume is deleted.
 """
 
 import copy
@@ -16,7 +16,7 @@ from flota.manager.volumes import homes
 from flota.manager.volumes.users import services_naming
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
-from flota.specs.services.replicas import most_replicas
+from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.writers import is_only_writer, written_alone
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task, VolumeHome
 from flota.v1.store_pb2 import StoreAction
@@ -154,7 +154,7 @@ class Homes(WatchLoop):
         if removed or not _is_live(task):
             self._touch_homes("node", task.node_id)
             service = self._store.services.get(task.service_id)
-            if service is not None and most_replicas(service.spec) <= 1:
+            if service is not None and max_replicas(service.spec) <= 1:
                 self._touch_service(service)
             else:
                 self._tasks |= {one.id: None for one in self._store.tasks.by("slot", (task.service_id, task.slot))}

@@ -45,12 +45,12 @@ from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.objects_pb2 import Task
 
 # How many services' names are looked up, and how many paths are probed at a time.
-_MOST_NAMES = 20
+_MAX_NAMES = 20
 _THREADS = 32
 _LIMIT = 20.0
 # Seconds after which a node leaves the trial networks, whatever has become of the leader.
 _TRIAL_LIMIT = 90.0
-_MORE_TRIES = 2
+_EXTRA_ATTEMPTS = 2
 # Seconds for which a handshake may be too new for the last probe.
 _JUST_NOW = 3.0
 
@@ -115,7 +115,7 @@ class Checkup:
         with ThreadPoolExecutor(_THREADS, thread_name_prefix="checkup") as pool:
             on_thread = functools.partial(loop.run_in_executor, pool)
             nodes = [CheckedNode(id=one.id, address=self._view.way_to(one.id, one.address)) for one in nodes]
-            ways = [on_thread(look, node, (self._view.port, *PORTS)) for node in nodes]
+            ways = [on_thread(poll, node, (self._view.port, *PORTS)) for node in nodes]
             inside = [on_thread(self._check_task, task, paths) for task, paths in self._checked_tasks()]
             trials = [on_thread(self._try_path, trial) for trial in request.trials]
             addresses = {node.id: node.address for node in request.nodes} | {self._view.node_id: "127.0.0.1"}
@@ -136,7 +136,7 @@ class Checkup:
         """Handshakes that cross spoil each other, and may do so again: as long as they arrive, nothing is blocked."""
         directory = self._view.run_directory
         found = try_path(asked, directory)
-        for _ in range(_MORE_TRIES if asked.encrypted else 0):
+        for _ in range(_EXTRA_ATTEMPTS if asked.encrypted else 0):
             if found.passes or found.error or not is_shaking_hands(read_tunnels(directory), time.time()):
                 break
             found = try_path(asked, directory)
@@ -151,7 +151,7 @@ class Checkup:
         for task in sorted(self._view.tasks, key=self._is_ready, reverse=True):
             new = {one.network_id for one in task.networks} - networks
             is_trial = task.id in new
-            if task.networks and not is_trial and (new or task.service_id not in seen) and len(chosen) < _MOST_NAMES:
+            if task.networks and not is_trial and (new or task.service_id not in seen) and len(chosen) < _MAX_NAMES:
                 seen.add(task.service_id)
                 networks |= new
                 chosen.append((task, [path for network_id in sorted(new) for path in self._elsewhere(network_id)]))
@@ -206,7 +206,7 @@ class Checkup:
         return found, paths
 
 
-def look(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
+def poll(node: CheckedNode, ports: Iterable[int]) -> CheckedWay:
     """Probe the path to a node, and these UDP ports of it. Blocking."""
     way = CheckedWay(node_id=node.id, address=node.address)
     try:

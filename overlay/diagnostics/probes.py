@@ -15,9 +15,9 @@ from flota.overlay.addresses import version_of
 
 _PROBE = 3  # IP_PMTUDISC_PROBE: do not fragment, and ignore the cached path MTU
 # Seconds to wait for a reply, and the number of attempts.
-_PATIENCE = 0.4
-_TRIES = 3
-_SYN_PATIENCE = 1.0
+_TIMEOUT = 0.4
+_ATTEMPTS = 3
+_SYN_TIMEOUT = 1.0
 _SYN = 0x02
 
 
@@ -48,7 +48,7 @@ def _family(address: str) -> _Family:
 
 def round_trip(address: str, size: int = 64) -> float | None:
     """Seconds until a packet of `size` bytes that must not be cut is answered, or None."""
-    for _ in range(_TRIES):
+    for _ in range(_ATTEMPTS):
         try:
             took = _echo(address, size)
         except OSError as error:
@@ -88,7 +88,7 @@ def rejected(address: str, port: int) -> bool:
     """Whether a firewall on the path rejects UDP to this port. (A closed port does not count.)"""
     with socket.socket(_family(address).family, socket.SOCK_DGRAM) as trial:
         trial.connect((address, port))
-        trial.settimeout(_PATIENCE)
+        trial.settimeout(_TIMEOUT)
         try:
             trial.send(b"\0")
             trial.recv(1)
@@ -111,7 +111,7 @@ def accepts(address: str, port: int) -> bool | None:
     ):
         way.connect((address, 0))
         source = way.getsockname()[0]
-        for _ in range(_TRIES):
+        for _ in range(_ATTEMPTS):
             # Holds the source port; another one each time, which may lead to another task.
             with socket.socket(family, socket.SOCK_STREAM) as holder:
                 holder.bind((source, 0))
@@ -127,7 +127,7 @@ def _syn(way: socket.socket, source: str, source_port: int, address: str, port: 
     ends = socket.inet_pton(way.family, source) + socket.inet_pton(way.family, address)
     summed = checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, len(segment)) + segment)
     way.send(segment[:16] + struct.pack("!H", summed) + segment[18:])
-    end = time.monotonic() + _SYN_PATIENCE
+    end = time.monotonic() + _SYN_TIMEOUT
     while (left := end - time.monotonic()) > 0 and select.select([way], [], [], left)[0]:
         answer = way.recv(128)
         start = (answer[0] & 15) * 4 if _family(address).with_header else 0
@@ -149,7 +149,7 @@ def _echo(address: str, size: int) -> float | None:
             packet = packet[:2] + struct.pack("!H", checksum(packet)) + packet[4:]
         begun = time.monotonic()
         way.sendto(packet, (address, 0))
-        while (left := begun + _PATIENCE - time.monotonic()) > 0:
+        while (left := begun + _TIMEOUT - time.monotonic()) > 0:
             if not select.select([way], [], [], left)[0]:
                 break
             answer = way.recv(65536)

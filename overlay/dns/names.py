@@ -27,7 +27,7 @@ from flota.v1.types_pb2 import EndpointSpec, PortConfig
 
 T = TypeVar("T")
 # So many changed peers are taken over at the latest, whether somebody asks for a name or not (some milliseconds).
-_MOST_CHANGED = 256
+_MAX_CHANGED = 256
 
 
 class ServicePort(NamedTuple):
@@ -115,7 +115,7 @@ class NameTable:
         assert peer is not None
         added, _ = self._changed.get(peer.task_id, (old, None))
         self._changed[peer.task_id] = added, new
-        if len(self._changed) >= _MOST_CHANGED:
+        if len(self._changed) >= _MAX_CHANGED:
             self._take_changes()
 
     def _take_changes(self) -> None:

@@ -108,17 +108,17 @@ class Resolver:
             self._records[key] = records
             return records
 
-    def _find(self, name: str, networks: Sequence[str], look: Callable[[NameTable, str], T | None]) -> T | None:
+    def _find(self, name: str, networks: Sequence[str], poll: Callable[[NameTable, str], T | None]) -> T | None:
         for network_id in networks:
             table = self._model.names(network_id)
             if table is None:
                 continue
-            found = look(table, name)
+            found = poll(table, name)
             if found is None:
                 network = self._model.networks.get(network_id)
                 suffix = f".{network.spec.annotations.name.lower()}" if network else ""
                 if len(suffix) > 1 and name.endswith(suffix):
-                    found = look(table, name[: -len(suffix)])
+                    found = poll(table, name[: -len(suffix)])
             if found is not None:
                 return found
         return None

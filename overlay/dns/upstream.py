@@ -22,7 +22,7 @@ from flota.overlay.dns import wire
 
 # Seconds: in all, until the next server is asked too, and until a datagram is sent again. Clients wait for five
 # (resolv.conf(5), timeout), and an answer is to come before they ask again.
-PATIENCE = 4.5
+TIMEOUT = 4.5
 STAGGER = 1.5
 _AGAIN = 1.0
 LONGEST = 300
@@ -102,7 +102,7 @@ class Upstream:
         self._open = open_socket
         self._port = port
         self._clock = clock
-        self._silent_until: dict[str, float] = {}
+        self._unreachable_until: dict[str, float] = {}
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
         self._cache: OrderedDict[tuple[object, ...], tuple[float, float, bytes, wire.Times]] = OrderedDict()
 
@@ -130,12 +130,12 @@ class Upstream:
     def _in_order(self, servers: Sequence[str]) -> list[str]:
         """Servers that timed out a moment ago come last."""
         now = self._clock()
-        return sorted(servers, key=lambda server: self._silent_until.get(server, 0) > now)
+        return sorted(servers, key=lambda server: self._unreachable_until.get(server, 0) > now)
 
     async def _first_good(self, data: bytes, servers: list[str], stream: bool) -> bytes | None:
         """The first answer that is no refusal; the first refusal if there is no other; None if there is nothing."""
         loop = asyncio.get_running_loop()
-        end = loop.time() + PATIENCE
+        end = loop.time() + TIMEOUT
         refusal: bytes | None = None
         asked: set[asyncio.Task[bytes | None]] = set()
         try:
@@ -155,19 +155,19 @@ class Upstream:
     async def _exchange(self, data: bytes, server: str, stream: bool) -> bytes | None:
         """A server's answer; None if it fails. One that fails or takes longer than STAGGER is marked as silent."""
         query = struct.pack("!H", secrets.randbits(16)) + data[2:]
-        silence = asyncio.get_running_loop().call_later(STAGGER, self._is_silent, server)
+        idle_time = asyncio.get_running_loop().call_later(STAGGER, self._is_unreachable, server)
         try:
             answer = await (self._over_tcp(query, server) if stream else self._over_udp(query, server))
         except (OSError, EOFError, ValueError):
-            self._is_silent(server)
+            self._is_unreachable(server)
             return None
         finally:
-            silence.cancel()
-        self._silent_until.pop(server, None)
+            idle_time.cancel()
+        self._unreachable_until.pop(server, None)
         return data[:2] + answer[2:]
 
-    def _is_silent(self, server: str) -> None:
-        self._silent_until[server] = self._clock() + _QUARANTINE
+    def _is_unreachable(self, server: str) -> None:
+        self._unreachable_until[server] = self._clock() + _QUARANTINE
 
     async def _socket(self, server: str, kind: int) -> socket.socket:
         """Raises OSError, ValueError (a server that is no address)."""

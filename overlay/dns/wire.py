@@ -17,7 +17,7 @@ NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
 # Answers without EDNS fit into this many bytes over UDP.
 PLAIN_SIZE = 512
 _LARGEST_UDP = 4096
-_LONGEST_NAME = 255
+_MAX_NAME = 255
 _QR, _AA, _TC, _RD, _RA = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080
 _OPCODE = 0x7800
 _HEADER = struct.Struct("!HHHHHH")
@@ -64,7 +64,7 @@ def parse(data: bytes) -> Question:
     offset = 12
     try:
         while length := data[offset]:
-            if length > 63 or offset + length >= len(data) or offset + length > 12 + _LONGEST_NAME:
+            if length > 63 or offset + length >= len(data) or offset + length > 12 + _MAX_NAME:
                 raise refusal
             labels.append(data[offset + 1 : offset + 1 + length])
             offset += 1 + length

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from flota.base.small_files import write_all
 from flota.overlay.errors import KernelRefused
-from flota.overlay.kernel.nf_tables import MOST_CLOSING, closer
+from flota.overlay.kernel.nf_tables import MAX_CLOSING, closer
 
 _NAME = "libnftables.so.1"
 
@@ -82,7 +82,7 @@ _changed = threading.Condition()
 
 def _take() -> ctypes.CDLL:
     with _changed:
-        while not _idle and _closing >= MOST_CLOSING:
+        while not _idle and _closing >= MAX_CLOSING:
             _changed.wait()
         if _idle:
             return _idle.pop()

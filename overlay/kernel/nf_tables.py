@@ -23,14 +23,14 @@ _SO_SNDBUFFORCE = 32
 # The header of an answer, and the error in it (0: none).
 _ANSWER = struct.Struct(f"{HEADER.format}i")
 # Sockets that are closed at a time, and that wait for it at most: with more of them, `commit` closes its own.
-MOST_CLOSING, MOST_WAITING = 8, 256
-_places = threading.BoundedSemaphore(MOST_WAITING)
+MAX_CLOSING, MAX_WAITING = 8, 256
+_places = threading.BoundedSemaphore(MAX_WAITING)
 
 
 @cache
 def closer(user: str) -> ThreadPoolExecutor:
     """Threads that close one user's sockets in parallel. They end with the process."""
-    return ThreadPoolExecutor(MOST_CLOSING, f"{user}-closer", initializer=_go_home)
+    return ThreadPoolExecutor(MAX_CLOSING, f"{user}-closer", initializer=_go_home)
 
 
 def _go_home() -> None:

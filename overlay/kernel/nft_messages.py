@@ -30,7 +30,7 @@ _IN_NETWORK_HEADER, _IN_TRANSPORT_HEADER = 1, 2  # NFT_PAYLOAD_…
 # Types of keys and data, for those who list a set.
 _INTEGER, _TO_VERDICT = 4, 0xFFFFFF00
 # A list's length in bytes has 16 bits.
-_MOST_ELEMENTS = 1000
+_MAX_ELEMENTS = 1000
 # An element of a row: a list's entry with the key (its place), and with the data (an address) or without.
 _PLACE = struct.Struct("=HH HH HH I")
 _PLACE_OF = {4: struct.Struct("=HH HH HH I HH HH 4s"), 6: struct.Struct("=HH HH HH I HH HH 16s")}
@@ -150,8 +150,8 @@ def _elements(
     kind: int, version: int, name: str, listed: list[bytes], how: int = 0, number: int = 0
 ) -> Iterator[bytes]:
     set_number = (_number(4, number),) if number else ()
-    for start in range(0, len(listed), _MOST_ELEMENTS):
-        some = _nest(3, *listed[start : start + _MOST_ELEMENTS])
+    for start in range(0, len(listed), _MAX_ELEMENTS):
+        some = _nest(3, *listed[start : start + _MAX_ELEMENTS])
         yield _message(kind, version, _name(1, _TABLE), _name(2, name), *set_number, some, how=how)
 
 

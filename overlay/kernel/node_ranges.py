@@ -10,7 +10,7 @@ from flota.overlay.kernel.netlink import RouteSocket
 from flota.v1.address_ranges import reported
 
 # Of each IP version. A router with the Internet's full table has a million.
-MOST_ROUTES = 10_000
+MAX_ROUTES = 10_000
 _UNICAST = 1  # RTN_UNICAST
 
 
@@ -36,7 +36,7 @@ def _routes(family: int, ours: Container[int]) -> list[str]:
     found = []
     # A socket of its own: one whose dump was not read to the end takes no other.
     with RouteSocket() as kernel:
-        for route in islice(kernel.routes(family), MOST_ROUTES):
+        for route in islice(kernel.routes(family), MAX_ROUTES):
             if route.fields["type"] == _UNICAST and route.attributes.get("RTA_OIF", 0) not in ours:
                 found.append(f"{route.attributes.get('RTA_DST', '')}/{route.fields['dst_len']}")
                 found.append(route.attributes.get("RTA_GATEWAY", ""))

@@ -12,7 +12,7 @@ from flota.overlay.kernel import namespaces
 from flota.overlay.kernel.links import link_up
 from flota.overlay.kernel.netlink import RouteSocket
 
-_MOST = 8
+_MAX_SPARES = 8
 
 
 class SpareNamespaces:
@@ -24,7 +24,7 @@ class SpareNamespaces:
 
     def add(self) -> bool:
         """Make one; False when there are enough. Raises OSError, KernelRefused."""
-        if len(self._ready) >= _MOST:
+        if len(self._ready) >= _MAX_SPARES:
             return False
         with namespaces.unnamed(self._home):
             equip()

@@ -24,12 +24,12 @@ from flota.overlay.kernel.threads import NamespaceThreads
 log = logging.getLogger(__name__)
 
 # Seconds for an answer.
-PATIENCE = 0.5
+TIMEOUT = 0.5
 _ECHO_REPLY, _ECHO_REQUEST = 0, 8
 _ICMP_HEADER = 8
 # How the payload begins. NAT may change the identifier, so that cannot tell probes from a user's ping.
 _MARK = b"flot"
-_MOST_REPLIES = 1000
+_MAX_REPLIES = 1000
 _TABLE = "flota-unready"
 _MUTE = f"""{remove_table(_TABLE)}
 table inet {_TABLE} {{
@@ -52,7 +52,7 @@ class Probes:
         self._lock = asyncio.Lock()
 
     async def answering(self, namespace: Path, addresses: Collection[str]) -> set[str]:
-        """The IPv4 addresses that answer from this namespace within PATIENCE. Raises OverlayError, OSError."""
+        """The IPv4 addresses that answer from this namespace within TIMEOUT. Raises OverlayError, OSError."""
         payload = _MARK + os.urandom(8)
         sockets: list[socket.socket] = []
 
@@ -62,7 +62,7 @@ class Probes:
 
         try:
             await self._threads.quickly_inside(namespace, send)
-            await asyncio.sleep(PATIENCE)
+            await asyncio.sleep(TIMEOUT)
             # The kernel has queued the replies, however late this process gets to read them.
             return _replies(sockets[0], payload)
         finally:
@@ -103,7 +103,7 @@ def _send(way: socket.socket, addresses: Collection[str], payload: bytes) -> Non
 def _replies(way: socket.socket, payload: bytes) -> set[str]:
     found = set()
     with suppress(BlockingIOError):
-        for _ in range(_MOST_REPLIES):
+        for _ in range(_MAX_REPLIES):
             packet, (source, _) = way.recvfrom(256)
             message = packet[(packet[0] & 15) * 4 :]
             if message[_ICMP_HEADER:] == payload and message[0] == _ECHO_REPLY:

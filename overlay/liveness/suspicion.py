@@ -69,8 +69,8 @@ class Suspicion:
 
     def suspects(self, alone: bool) -> Set[Place]:
         """While managers answer, only tasks that once answered: a program may have turned echo requests off."""
-        silent = {place for place, count in self._misses.items() if count >= MISSES}
-        return silent if alone else silent & self._has_answered
+        unreachable = {place for place, count in self._misses.items() if count >= MISSES}
+        return unreachable if alone else unreachable & self._has_answered
 
     def _probe_neighbours(self, peers: Peers, changed_nodes: Set[tuple[str, bool]]) -> None:
         for network_id, tasks in peers.items():

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from flota.overlay.addresses import version_of
 from flota.overlay.wireguard.keys import SESSION_LIFE, tunnel_mtu
 from flota.v1.dispatcher_pb2 import WanNode
-from flota.v1.node_reach import MOST_UNREACHED, TUNNEL_RANGES, is_private, probe_address_of, tunnel_address_of
+from flota.v1.node_reach import MAX_UNREACHED, TUNNEL_RANGES, is_private, probe_address_of, tunnel_address_of
 
 # Seconds between probes, and without a packet until a peer is silent. WireGuard answers a probe within ten seconds
 # (KEEPALIVE_TIMEOUT of its paper, section 6.5) also while the peer's worker does not run.
-PROBE_EVERY, SILENCE = 2.0, 16.0
+PROBE_EVERY, UNREACHABLE_TIMEOUT = 2.0, 16.0
 # Seconds for a new peer to answer at its private address; later for each of its addresses: two handshakes.
 _FIRST_TRY, _TRY = 1.0, 11.0
 _INTERNET_MTU = 1500
@@ -51,14 +51,14 @@ class _Link:
     received: int = 0
     heard: float = -math.inf
     endpoints: tuple[str, ...] = ()
-    tries: int = 0
+    attempts: int = 0
     tried: float = -math.inf
     # Where it was heard last, and whether it was heard at its private address before.
     heard_at: str = ""
     was_near: bool = False
 
-    def is_silent(self, now: float) -> bool:
-        return now - max(self.began, self.heard) > SILENCE
+    def is_unreachable(self, now: float) -> bool:
+        return now - max(self.began, self.heard) > UNREACHABLE_TIMEOUT
 
 
 def far_nodes(own: WanNode | None, nodes: Mapping[str, WanNode]) -> dict[str, WanNode]:
@@ -128,12 +128,14 @@ class Links:
             link = self._links.setdefault(key, _Link(now))
             endpoint = self._next_endpoint(peer, link, now)
             allowed = self._allowed(peer, now)
-            if there is not None and there.handshake_age < SESSION_LIFE and link.is_silent(now):
+            if there is not None and there.handshake_age < SESSION_LIFE and link.is_unreachable(now):
                 # With its session the peer could go on hearing this node, and keep to a tunnel that works one way.
                 changes.append(Setting(key, allowed, endpoint or link.heard_at, anew=True))
                 link.received = 0
             elif there is None or endpoint or there.allowed != allowed:
-                is_second = bool(endpoint) and link.tries == 2 and there is not None and there.handshake_age == math.inf
+                is_second = (
+                    bool(endpoint) and link.attempts == 2 and there is not None and there.handshake_age == math.inf
+                )
                 changes.append(Setting(key, allowed, endpoint, anew=is_second))
         return changes, sorted(seen.keys() - {peer.key.public_key for peer in self.peers.values()})
 
@@ -146,13 +148,15 @@ class Links:
 
     def unreached(self, now: float) -> list[str]:
         """Nodes that are silent although they have an open address."""
-        silent = (
+        unreachable = (
             peer.id
             for peer in self.peers.values()
-            if peer.open_address and (link := self._links.get(peer.key.public_key)) is not None and link.is_silent(now)
+            if peer.open_address
+            and (link := self._links.get(peer.key.public_key)) is not None
+            and link.is_unreachable(now)
         )
         # The relay first: managers have to hear of that one.
-        return sorted(silent, key=lambda one: (not self.peers[one].relay, one))[:MOST_UNREACHED]
+        return sorted(unreachable, key=lambda one: (not self.peers[one].relay, one))[:MAX_UNREACHED]
 
     def is_settling(self, now: float) -> bool:
         """Whether a new peer is about to answer."""
@@ -160,7 +164,7 @@ class Links:
 
     def _is_heard(self, peer: WanNode, now: float) -> bool:
         link = self._links.get(peer.key.public_key)
-        return link is not None and now - link.heard <= SILENCE
+        return link is not None and now - link.heard <= UNREACHABLE_TIMEOUT
 
     def _is_used(self, peer: WanNode, now: float) -> bool:
         """Where tunnels are optional, one that does not work leaves the pair with plain VXLAN."""
@@ -191,18 +195,18 @@ class Links:
         # Both ends of a tunnel that was heard of may have moved: then neither can follow the other.
         is_news = bool(link.endpoints) and endpoints != link.endpoints and bool(peer.open_address)
         if endpoints != link.endpoints:
-            link.endpoints, link.tries, link.tried = endpoints, 0, -math.inf
+            link.endpoints, link.attempts, link.tried = endpoints, 0, -math.inf
         if len(endpoints) > 1 and link.heard == now and self._returns(peer, link):
             return endpoints[0]
         if not endpoints or (self._is_heard(peer, now) and not (is_news and len(endpoints) == 1)):
             return ""
         # What was learned of a node behind a router is all there is to know.
-        if not peer.open_address and link.tries:
+        if not peer.open_address and link.attempts:
             return ""
-        if now - link.tried < (_FIRST_TRY if link.tries == 1 and len(endpoints) > 1 else _TRY):
+        if now - link.tried < (_FIRST_TRY if link.attempts == 1 and len(endpoints) > 1 else _TRY):
             return ""
-        link.tries, link.tried = link.tries + 1, now
-        return endpoints[(link.tries - 1) % len(endpoints)]
+        link.attempts, link.tried = link.attempts + 1, now
+        return endpoints[(link.attempts - 1) % len(endpoints)]
 
     def _returns(self, peer: WanNode, link: _Link) -> bool:
         """Whether to try a neighbour's private address once more: after an outage its public one may answer first.

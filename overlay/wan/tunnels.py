@@ -24,7 +24,7 @@ from flota.v1.objects_pb2 import NodeReach
 
 log = logging.getLogger(__name__)
 
-# Seconds between looks while a new peer is about to answer.
+# Seconds between polls while a new peer is about to answer.
 _SOON = 0.25
 # Stand for any address that only a default route leads to.
 _ELSEWHERE = {4: "198.51.100.1", 6: "2001:db8:ffff::1"}

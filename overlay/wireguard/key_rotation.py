@@ -14,8 +14,8 @@ from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
 
 log = logging.getLogger(__name__)
 
-# Seconds between looks at whether all devices are there.
-_LOOK = 5.0
+# Seconds between checks of whether all devices are there.
+_POLL_INTERVAL = 5.0
 
 
 async def _not_known() -> bool:
@@ -59,7 +59,7 @@ class Rotation:
                 await self._step()
             except (OverlayError, OSError) as error:
                 log.warning("WireGuard: %s", error)
-                await asyncio.sleep(_LOOK)
+                await asyncio.sleep(_POLL_INTERVAL)
 
     async def _step(self) -> None:
         keys = self._current()
@@ -73,7 +73,7 @@ class Rotation:
                 log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
             return
         left = keys.newest.made + self._life - time.time()
-        if left <= 0 or await self._advanced_within(min(left, _LOOK)):
+        if left <= 0 or await self._advanced_within(min(left, _POLL_INTERVAL)):
             await self._change(keys.announce(time.time()))
         else:
             await self._repair()

@@ -39,7 +39,7 @@ _BASES = (8, 16, 2, 8, 10)
 _FLOAT = re.compile(
     r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)"
 )
-_LONGEST_NUMBER = 100
+_MAX_NUMBER = 100
 _ONLY_IN_JSON = re.compile("[\x7f-\x9f\u2028\u2029\ufffe\uffff]")
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
@@ -112,7 +112,7 @@ def resolve(text: str) -> Any:
     """The value of an unquoted scalar: None, a bool, a number, or the text itself."""
     if text in _WORDS:
         return _WORDS[text]
-    if len(text) > _LONGEST_NUMBER:
+    if len(text) > _MAX_NUMBER:
         return text
     match = _INT.fullmatch(text)
     if match is not None:

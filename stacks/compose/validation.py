@@ -27,7 +27,7 @@ _WORDS = {
     "integer": "a whole number",
     "boolean": "true or false",
 }
-_LONGEST_SHOWN = 40
+_MAX_SHOWN = 40
 # Up to this many allowed keys are all listed in an error.
 _FEW = 12
 
@@ -129,6 +129,6 @@ def _shown(value: Any) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
-        text = value if len(value) <= _LONGEST_SHOWN else value[: _LONGEST_SHOWN - 1] + "…"
+        text = value if len(value) <= _MAX_SHOWN else value[: _MAX_SHOWN - 1] + "…"
         return f"the text {text!r}"
     return f"the number {value}"

@@ -12,15 +12,15 @@ NAMESPACE = "com.docker.stack.namespace"
 IMAGE = "com.docker.stack.image"
 
 _STACK = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9_-]*[a-zA-Z0-9])?")
-_LONGEST_SERVICE = 63
+_MAX_SERVICE = 63
 
 
 def check_stack_name(name: str) -> str:
     """`name`, if it is valid as a prefix of service names. Raises BadValue."""
-    if not _STACK.fullmatch(name) or len(name) > _LONGEST_SERVICE - 2:
+    if not _STACK.fullmatch(name) or len(name) > _MAX_SERVICE - 2:
         raise BadValue(
             name,
-            f"letters, digits, '-' and '_' are needed, at most {_LONGEST_SERVICE - 2}, "
+            f"letters, digits, '-' and '_' are needed, at most {_MAX_SERVICE - 2}, "
             "beginning and ending with a letter or digit",
         )
     return name

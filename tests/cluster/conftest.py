@@ -18,7 +18,7 @@ from tests.cluster.swarm import Swarm
 from tests.needs import require
 
 # What is told of one failure is enough; a broken machine has many.
-_MOST_SHOWN = 20
+_MAX_SHOWN = 20
 _shown = 0
 ManagerProcess.forked = True
 
@@ -34,7 +34,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     """A failure's report has with it what the test's machines said, while they are there."""
     global _shown
     report = yield
-    if report.failed and _shown < _MOST_SHOWN:
+    if report.failed and _shown < _MAX_SHOWN:
         _shown += 1
         directory = getattr(item, "funcargs", {}).get("tmp_path")
         try:

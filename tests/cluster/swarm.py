@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import NODE_STATE_READY, TASK_STATE_RUNNING
 from tests.cluster.waiting import wait_until
 
 # Seconds that a call may take. Long: a machine with much to do is no error; a call without an end is one.
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 class Swarm:
@@ -63,7 +63,7 @@ class Swarm:
         """What a node's worker answers."""
         return AgentStub(self.channel(node))
 
-    def nodes(self, via: str = "m1", limit: float = PATIENCE) -> dict[str, Node]:
+    def nodes(self, via: str = "m1", limit: float = TIMEOUT) -> dict[str, Node]:
         """The nodes by hostname."""
         answer = self.control(via).ListNodes(ListNodesRequest(), timeout=limit)
         return {node.description.hostname: node for node in answer.nodes}
@@ -78,7 +78,7 @@ class Swarm:
     def tasks(self, service: str, via: str = "m1") -> list[Task]:
         """The tasks of a service that ought to run."""
         request = ListTasksRequest(filters=ListFilters(desired_states=[TASK_STATE_RUNNING]))
-        answer = self.control(via).ListTasks(request, timeout=PATIENCE)
+        answer = self.control(via).ListTasks(request, timeout=TIMEOUT)
         return [task for task in answer.tasks if task.service_annotations.name == service]
 
     def running(self, service: str, via: str = "m1") -> Counter[str]:
@@ -98,7 +98,7 @@ class Swarm:
 
     def containers(self, node: str) -> int:
         """How many containers run on a node."""
-        return self.agent(node).Status(AgentStatusRequest(), timeout=PATIENCE).containers_running
+        return self.agent(node).Status(AgentStatusRequest(), timeout=TIMEOUT).containers_running
 
     def make_clean(self) -> None:
         """End partitions, boot dead nodes, remove all services, wait until all is well."""
@@ -107,6 +107,6 @@ class Swarm:
             if not node.running:
                 self.lab.start(node.name)
         wait_until(lambda: self.ready() == set(self.lab.nodes), "all nodes READY", 60)
-        for service in self.control().ListServices(ListServicesRequest(), timeout=PATIENCE).services:
-            self.control().RemoveService(RemoveServiceRequest(service_id=service.id), timeout=PATIENCE)
+        for service in self.control().ListServices(ListServicesRequest(), timeout=TIMEOUT).services:
+            self.control().RemoveService(RemoveServiceRequest(service_id=service.id), timeout=TIMEOUT)
         wait_until(lambda: not any(map(self.containers, self.lab.nodes)), "all containers gone", 60)

@@ -20,7 +20,7 @@ from tests.cluster.manager.processes import ManagerProcess
 from tests.machine.telling import end, must, say, tried
 
 # The machine may be slow.
-failing.PATIENCE = 600
+failing.TIMEOUT = 600
 
 
 def sh(line: str) -> str:

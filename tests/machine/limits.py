@@ -15,7 +15,7 @@ from tests.machine.telling import end, must, say, tried
 
 ROOT = Path("/sys/fs/cgroup")
 CRUN = Path("/usr/bin/crun")
-PATIENCE = 300.0
+TIMEOUT = 300.0
 SYSTEMD = Path("/run/systemd/system").exists()
 MIB = 1 << 20
 # Writes to its disk, spins, and has as many processes as it may.
@@ -25,7 +25,7 @@ BUSY = (
 )
 FILES = ("cpu.max", "memory.max", "memory.swap.max", "pids.max")
 # What has systemd look at all groups again.
-LOOK_AGAIN = (
+RECHECK = (
     "systemctl set-property --runtime flota.service CPUWeight= IOWeight=; systemctl daemon-reload; "
     "systemctl daemon-reexec"
 )
@@ -38,7 +38,7 @@ def wanted(cpus: float, memory: int, swap: int = 0, pids: int = 0) -> ResourceRe
 
 
 async def comes(check: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + TIMEOUT
     while not check():
         if time.monotonic() > deadline:
             return False
@@ -77,10 +77,10 @@ async def bounded(world: World, runtime: Runtime) -> None:
     await runtime.update(one.id, wanted(0.2, 80 * MIB))
     now = limits()
     must("other limits", now == ["20000 100000", str(80 * MIB), str(80 * MIB), "max"], now)
-    done = await runtime.execute(one.id, ["/bin/sh", "-c", "cat /proc/self/cgroup"], limit=PATIENCE)
+    done = await runtime.execute(one.id, ["/bin/sh", "-c", "cat /proc/self/cgroup"], limit=TIMEOUT)
     must("it sees its group as the root", done.output.strip() == "0::/")
     if SYSTEMD:
-        look_again()
+        recheck()
         must("systemd changes nothing of it", limits() == now, limits())
     await runtime.stop()
     await runtime.start()
@@ -89,14 +89,14 @@ async def bounded(world: World, runtime: Runtime) -> None:
     await runtime.remove(one.id)
     must("its group goes with it", not group.exists())
     if SYSTEMD:
-        look_again()
+        recheck()
         weight = (parent / "cpu.weight").read_text().strip() if (parent / "cpu.weight").exists() else "none"
         must("nor of the weight of all while there is no container", weight == "50", weight)
 
 
-def look_again() -> None:
-    say(LOOK_AGAIN)
-    subprocess.run(["sh", "-c", LOOK_AGAIN], check=True)
+def recheck() -> None:
+    say(RECHECK)
+    subprocess.run(["sh", "-c", RECHECK], check=True)
     # It does so in its own time.
     time.sleep(3)
 
@@ -105,7 +105,7 @@ async def hungry(world: World, runtime: Runtime) -> None:
     hog = world.container("/bin/busybox", "tail", "/dev/zero", resources=wanted(0, 32 * MIB, 32 * MIB))
     await runtime.create(hog)
     await runtime.launch(hog.id)
-    ended = await asyncio.wait_for(runtime.wait(hog.id), PATIENCE)
+    ended = await asyncio.wait_for(runtime.wait(hog.id), TIMEOUT)
     must("killed for want of memory, and told so", ended.oom_killed, ended)
     await runtime.remove(hog.id)
 

@@ -26,7 +26,7 @@ HIDDEN = Path("/etc/modprobe.d/hidden.conf")
 
 
 def wait_until(check: Callable[[], Any], what: str = "", limit: float = 10) -> Any:
-    """As waiting.wait_until, with patience."""
+    """As waiting.wait_until, with timeout."""
     deadline = time.monotonic() + limit * SLOWER
     while not (found := check()):
         if time.monotonic() > deadline:
@@ -49,7 +49,7 @@ nodes.threading = _Threading  # type: ignore[assignment]
 nodes.run.__defaults__ = (20.0 * SLOWER,)
 nodes.run.__kwdefaults__ = {"check": True, "timeout": 20.0 * SLOWER}
 
-from tests.cluster.overlay import test_encryption as encryption  # noqa: E402 - with the patience from above
+from tests.cluster.overlay import test_encryption as encryption  # noqa: E402 - with the timeout from above
 from tests.cluster.overlay import test_publish as publish  # noqa: E402
 from tests.cluster.overlay import test_tunnels as tunnels  # noqa: E402
 

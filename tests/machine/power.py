@@ -13,7 +13,7 @@ from tests.cluster.manager import test_failing_disk as failing
 from tests.cluster.manager.processes import ManagerProcess
 from tests.machine.telling import end, must, say
 
-failing.PATIENCE = 600
+failing.TIMEOUT = 600
 PLACE = Path("/mnt/power")
 
 

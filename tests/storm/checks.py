@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from tests.storm.following import commits_doubled
 from tests.storm.releases import canaries_misjudged, load_not_followed, releases_bypassed
-from tests.storm.schedules import instants_lost_or_doubled, notices_repeated
+from tests.storm.schedules import notices_repeated, scheduled_times_lost_or_doubled
 from tests.storm.workloads import LOST_AFTER, WEB, WORKLOADS
 
 # Seconds after a fault begins or ends in which requests may fail: 3 s to notice it, and as much for a busy machine.
@@ -75,7 +75,7 @@ def _outdated(record, run, moment):
 
 
 def _given_up(record, run, moment):
-    """Whether the run's node was silent for long enough to get a stand-in at that moment."""
+    """Whether the run's node was unreachable for long enough to get a replacement task at that moment."""
     return any(
         run.node in event.silent
         and event.covers(moment, _LAG)
@@ -90,7 +90,8 @@ def two_writers(record):
         for first, second in itertools.combinations(runs, 2):
             if second.started >= first.ended:
                 continue
-            # The default for a single replica allows a stand-in on another node, without knowing that the first ended.
+            # The default for a single replica allows a replacement task on another node, without knowing that the first
+            # ended.
             if first.node == second.node or not _given_up(record, first, second.started):
                 seconds = min(first.ended, second.ended) - second.started
                 yield second.started, f"{second} started while {first} ran: both for {seconds:.1f} s"
@@ -168,7 +169,7 @@ ROWS = (
     Row("moments with two writers", two_writers),
     Row("acknowledged rows lost", rows_lost, lambda record: len(record.acknowledged)),
     Row("jobs run twice", jobs_run_twice, lambda record: len(record.jobs)),
-    Row("scheduled runs lost or doubled", instants_lost_or_doubled, lambda record: len(record.scheduled.ran)),
+    Row("scheduled runs lost or doubled", scheduled_times_lost_or_doubled, lambda record: len(record.scheduled.ran)),
     Row("commits deployed twice", commits_doubled, lambda record: len(record.pushes.deploys)),
     Row("notifications repeated", notices_repeated),
     Row("release commands doubled or bypassed", releases_bypassed, lambda record: len(record.released.starts)),
@@ -180,7 +181,7 @@ ROWS = (
     Row("internal errors in the nodes' logs", lambda record: record.defects),
     Row("anything left over", lambda record: record.leftovers),
 )
-_MOST_SHOWN = 5
+_MAX_SHOWN = 5
 
 
 def report(record, rows=ROWS):
@@ -203,9 +204,9 @@ def _findings(record, found):
     for event, group in groups:
         findings = list(group)
         yield f"  after {record.clock(event.began)} {event.what}:" if event else "  before the first fault:"
-        yield from (f"    {record.clock(moment)} {text}" for moment, text in findings[:_MOST_SHOWN])
-        if len(findings) > _MOST_SHOWN:
-            yield f"    and {len(findings) - _MOST_SHOWN} more, until {record.clock(findings[-1][0])}"
+        yield from (f"    {record.clock(moment)} {text}" for moment, text in findings[:_MAX_SHOWN])
+        if len(findings) > _MAX_SHOWN:
+            yield f"    and {len(findings) - _MAX_SHOWN} more, until {record.clock(findings[-1][0])}"
 
 
 def _last_event(record, moment):

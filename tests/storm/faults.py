@@ -14,7 +14,7 @@ from tests.storm import workloads
 from tests.storm.record import Deploy, now
 from tests.storm.workloads import WEB, WORKLOADS
 
-# Below, between and above the times after which stand-ins start.
+# Below, between and above the times after which replacement tasks start.
 _SECONDS = (2, 5, 8, 10, 22)
 
 
@@ -166,7 +166,7 @@ def _partition(storm, nodes, seconds):
 
 @contextmanager
 def suspended(storm, node):
-    """Suspend flota's processes on a node of the lab, but not the containers' keepers. Containers run on."""
+    """Suspend flota's processes on a node of the lab, but not the containers' watchdogs. Containers run on."""
     init = Path(f"/proc/{storm.lab.nodes[node].pid}")
     identity = [(init / link).readlink() for link in ("ns/pid", "exe")]
     handles = []

@@ -56,7 +56,7 @@ def pushing(storm, repeated, control):
         number = next(numbers)
         push(number, works=number % 3 != 1)
 
-    def look():
+    def poll():
         with suppress(grpc.RpcError):
             for one in control().GetStack(GetStackRequest(name="pushed", with_revisions=True), timeout=2).revisions:
                 storm.record.pushes.deploys.setdefault(one.number, (now(), unpack(one.content).source))
@@ -75,7 +75,7 @@ def pushing(storm, repeated, control):
             *("--mount", f"type=bind,source={storm.folder},target=/storm", f"{registry.address}/tagged:1"),
             *("sh", "/start"),
         )
-        with repeated(look, 1.0):
+        with repeated(poll, 1.0):
             with repeated(push_next, _PERIOD):
                 yield
             push("last")

@@ -17,8 +17,8 @@ from flota.v1.task_states import CANARY_SLOTS
 from flota.v1.types_pb2 import UpdateStatus
 
 REQUESTS_A_SECOND = 5
-LEAST, MOST = 1, 3
-_PATIENCE = 120.0
+MIN_REPLICAS, MAX_REPLICAS = 1, 3
+_TIMEOUT = 120.0
 _KINDS = ("good", "errors", "unreleasable")
 _NOTE = 'read -r time _ </proc/uptime; echo "$time $VERSION {}" >>/storm/gated'
 _RELEASE = f"""
@@ -61,7 +61,7 @@ class Released:
     starts: list[tuple[float, str, str]] = field(default_factory=list)
     versions: list[Version] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
-    most_replicas: int = 0
+    max_replicas: int = 0
 
 
 def begin(storm):
@@ -84,7 +84,7 @@ def begin(storm):
             "--restart-delay",
             "1s",
             "--replicas-max",
-            str(MOST),
+            str(MAX_REPLICAS),
         ),
         *("--target-requests", "1", "--scale-down-after", "10s", "storm/nginx:latest", "nginx"),
     )
@@ -104,10 +104,10 @@ class Driver:
         away = self._away()
         if (node := next(self._nodes)).name not in away:
             clients.submit(_request, node.address, "gated.test")
-            if self._seen.steps and self._seen.steps[-1].replicas == MOST:
+            if self._seen.steps and self._seen.steps[-1].replicas == MAX_REPLICAS:
                 clients.submit(_request, node.address, "elastic.test")
 
-    def look(self):
+    def poll(self):
         with suppress(grpc.RpcError):
             services = {service.spec.annotations.name: service for service in self._services()}
             if {"elastic", "gated"} <= services.keys():
@@ -122,13 +122,13 @@ class Driver:
 
     def _follow(self, service):
         steps, replicas = self._seen.steps, replicas_of(service)
-        self._seen.most_replicas = max(self._seen.most_replicas, service.scale.replicas)
+        self._seen.max_replicas = max(self._seen.max_replicas, service.scale.replicas)
         if steps and steps[-1].replicas != replicas:
             return
         if steps:
             steps[-1].reached = min(steps[-1].reached, self._now())
         if not self._is_ending:
-            steps.append(Step(LEAST if replicas == MOST else MOST, self._now()))
+            steps.append(Step(MIN_REPLICAS if replicas == MAX_REPLICAS else MAX_REPLICAS, self._now()))
 
     def _deploy(self, service):
         versions, status = self._seen.versions, service.update_status
@@ -184,10 +184,10 @@ def canaries_misjudged(record):
 
 
 def load_not_followed(record):
-    """Nothing shrinks while a node is silent, so the time counts from the end of the last fault before."""
-    if record.released.most_replicas > MOST:
-        yield record.began, f"elastic had {record.released.most_replicas} replicas"
+    """Nothing shrinks while a node is unreachable, so the time counts from the end of the last fault before."""
+    if record.released.max_replicas > MAX_REPLICAS:
+        yield record.began, f"elastic had {record.released.max_replicas} replicas"
     for step in record.released.steps:
         ends = (min(one.ended, step.reached) for one in record.events if one.silent and one.began <= step.reached)
-        if step.reached == math.inf or step.reached - max([step.began, *ends]) > _PATIENCE:
+        if step.reached == math.inf or step.reached - max([step.began, *ends]) > _TIMEOUT:
             yield step.began, f"elastic did not get {step.replicas} replicas in time"

@@ -52,7 +52,7 @@ def begin(storm):
     storm.flota("notify", "add", "--name", "storm", f"json://127.0.0.1:{_PORT}/cgi-bin/hook")
 
 
-def look(storm, services, now):
+def poll(storm, services, now):
     """Called every second: the history has only the newest runs. The files are read last, so they are never behind."""
     observed = storm.record.scheduled
     observed.offset = time.time() - now
@@ -70,25 +70,27 @@ def look(storm, services, now):
 def note_history(states, status):
     """Instants in a row that got no run share one entry, which has the last of them: it stands for the gap before."""
     for run in reversed(all_runs(status)):
-        instant = run.planned_at.seconds
-        states[instant] = state_word(run)
-        while run.repeats and (instant := instant - PERIOD) not in states and instant > min(states):
-            states[instant] = state_word(run)
+        scheduled_time = run.planned_at.seconds
+        states[scheduled_time] = state_word(run)
+        while (
+            run.repeats and (scheduled_time := scheduled_time - PERIOD) not in states and scheduled_time > min(states)
+        ):
+            states[scheduled_time] = state_word(run)
 
 
 def _lines(file):
     return file.read_text().split("\n")[:-1] if file.exists() else []
 
 
-def instants_lost_or_doubled(record):
+def scheduled_times_lost_or_doubled(record):
     """Each instant has run once, or the history says why not."""
     observed = record.scheduled
     counts, before = Counter(observed.ran), ""
-    for instant in range(min(observed.states, default=0), max(observed.states, default=-1) + 1, PERIOD):
-        moment, state = instant - observed.offset, observed.states.get(instant)
-        if counts[instant] > 1:
-            yield moment, f"the run of this instant was made {counts[instant]} times"
-        elif state == "succeeded" and not counts[instant]:
+    for scheduled_time in range(min(observed.states, default=0), max(observed.states, default=-1) + 1, PERIOD):
+        moment, state = scheduled_time - observed.offset, observed.states.get(scheduled_time)
+        if counts[scheduled_time] > 1:
+            yield moment, f"the run of this instant was made {counts[scheduled_time]} times"
+        elif state == "succeeded" and not counts[scheduled_time]:
             yield moment, "the run of this instant is said to have succeeded, and was not made"
         elif state is None and before not in ("missed", "skipped"):
             yield moment, "this instant is not in the history"

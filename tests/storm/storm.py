@@ -23,7 +23,7 @@ from tests.storm.workloads import DOOR_PORT, WEB_HOST, WEB_PORT, WORKLOADS
 _REQUESTS_A_SECOND = 10
 _REQUEST_SECONDS = 5.0
 # Seconds for anything that has to come about. A manager that suspects itself waits for a minute.
-_PATIENCE = 120.0
+_TIMEOUT = 120.0
 _UNFINISHED = (UpdateStatus.STATE_UNSPECIFIED, UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
 
 
@@ -41,7 +41,7 @@ class Storm:
         self._entries = itertools.cycle(itertools.product((WEB_PORT, DOOR_PORT), self.lab.nodes.values()))
 
     def run(self, seconds, faults, work):
-        with repeated(self.witness.look, 0.1):
+        with repeated(self.witness.poll, 0.1):
             self._begin()
             with repeated(self._read_verdicts, 1.0), repeated(self._read_schedule, 1.0), self._pushing():
                 with (
@@ -106,13 +106,13 @@ class Storm:
 
     def wait(self, check, what, step=0.25):
         """What `check` returns once that is true. If it never is, that is a finding, and the result is None."""
-        limit = now() + _PATIENCE
+        limit = now() + _TIMEOUT
         while now() < limit:
             with suppress(grpc.RpcError):
                 if found := check():
                     return found
             time.sleep(step)
-        self.record.unrecovered.append((now(), f"not within {_PATIENCE:.0f} s: {what}"))
+        self.record.unrecovered.append((now(), f"not within {_TIMEOUT:.0f} s: {what}"))
         self._describe_services(what)
         return None
 
@@ -238,7 +238,7 @@ class Storm:
     @contextmanager
     def _releases(self, clients):
         driver = releases.Driver(self, lambda: self._services(limit=2), self._away, now)
-        with repeated(driver.look, 1.0), repeated(lambda: driver.ask(clients), 1 / releases.REQUESTS_A_SECOND):
+        with repeated(driver.poll, 1.0), repeated(lambda: driver.ask(clients), 1 / releases.REQUESTS_A_SECOND):
             yield
             driver.finish()
 
@@ -246,7 +246,7 @@ class Storm:
         return following.pushing(self, repeated, lambda: self.swarm.control(self._manager()))
 
     def _read_schedule(self):
-        schedules.look(self, lambda: self._services(limit=2), now())
+        schedules.poll(self, lambda: self._services(limit=2), now())
 
     def _read_verdicts(self):
         if not (waiting := {one.service: one for one in self.record.deploys if not one.verdict}):

@@ -73,7 +73,7 @@ class VolumeRecord(Record):
     examinations: int = 0
     # Findings, as (time, text).
     damage: list[tuple[float, str]] = field(default_factory=list)
-    not_set_aside: list[tuple[float, str]] = field(default_factory=list)
+    not_presumed_lost: list[tuple[float, str]] = field(default_factory=list)
 
 
 class VolumeStorm(Storm):
@@ -81,7 +81,7 @@ class VolumeStorm(Storm):
 
     def run(self, seconds, chosen):
         self.on_loss, self._promoted, self._examined = "copy", None, 0
-        with repeated(self.witness.look, 0.1), repeated(self._note_promotion, 0.25):
+        with repeated(self.witness.poll, 0.1), repeated(self._note_promotion, 0.25):
             self.flota("network", "create", "--driver", "overlay", NETWORK)
             self.create(_DB)
             self.create(Workload("client", _CLIENT, _IMAGE, flags=_ON_A_MANAGER))
@@ -176,7 +176,7 @@ def _lose(storm, what, outage, back, on_loss="copy"):
         if aside.exists():
             shutil.rmtree(aside.parents[1])
         else:
-            storm.record.not_set_aside.append((now(), f"{node} has no db.diverged-{home.epoch}"))
+            storm.record.not_presumed_lost.append((now(), f"{node} has no db.diverged-{home.epoch}"))
 
 
 def _off(storm, new_disk=False):
@@ -241,7 +241,7 @@ ROWS = (
     Row("moments with two writers", two_writers, lambda record: len(record.runs_of("db"))),
     Row("rows lost, but for those after a promoted copy", rows_lost, lambda record: len(record.acknowledged)),
     Row("findings of pg_amcheck, and wrong balances", lambda record: record.damage, lambda record: record.examinations),
-    Row("former homes that were not set aside", lambda record: record.not_set_aside),
+    Row("former homes that were not set aside", lambda record: record.not_presumed_lost),
     Row("services and nodes that did not recover", lambda record: record.unrecovered),
     Row("internal errors in the nodes' logs", lambda record: record.defects),
     Row("anything left over", lambda record: record.leftovers),

@@ -10,7 +10,7 @@ from tests.storm.record import Run, now
 
 
 class Witness:
-    """`folder` is /storm in every container. Call `look` several times a second."""
+    """`folder` is /storm in every container. Call `poll` several times a second."""
 
     def __init__(self, folder, record):
         self._folder = folder
@@ -23,7 +23,7 @@ class Witness:
         for path in (folder, folder / "alive", folder / "runs"):
             path.chmod(0o777)
 
-    def look(self):
+    def poll(self):
         dead = []
         for run_id in self._seen_alive:
             moment = now()

@@ -58,9 +58,10 @@ LAYERS = {
         leader_loops leadership process __main__
     """.split(),  # noqa: SIM905
     "flota.worker": """
-        chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages saved_networks
-        agent logs images.json_documents images.config
-        runtime.container runtime.mounts runtime.machine runtime.processes runtime.shares runtime.user_namespace
+        chroot labels metrics overlayfs private_directories tars engine_events engine_metrics kept_packages
+        saved_networks agent logs images.json_documents images.config
+        runtime.capabilities runtime.container runtime.limits runtime.machine runtime.mounts runtime.processes
+        runtime.shares runtime.user_namespace
         images volumes.users volumes.copy_up volumes.driver_mounts volumes.store volumes.leases
         runtime disk_use volumes tasks building calls standalone
         addresses autonomy container_metrics handover load enrolment process __main__

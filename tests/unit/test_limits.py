@@ -85,7 +85,7 @@ def test_the_header_of_an_entry(tmp_path: Path) -> None:
 
 
 def test_the_entries_of_an_archive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tars, "MOST_ENTRIES", 10)
+    monkeypatch.setattr(tars, "MAX_ENTRIES", 10)
     fits = [count for count in range(1, 20) if readable(tar([entry(f"file{number}") for number in range(count)]))]
     # The end is looked for, too.
     assert fits == [*range(1, fits[-1] + 1)]
@@ -136,8 +136,8 @@ def test_an_answer_of_a_dns_server() -> None:
 
 def test_a_text_that_a_node_tells_of_itself() -> None:
     for size, kept in (
-        (sanitizing.LONGEST_TEXT, sanitizing.LONGEST_TEXT),
-        (sanitizing.LONGEST_TEXT + 1, sanitizing.LONGEST_TEXT - 1),
+        (sanitizing.MAX_TEXT, sanitizing.MAX_TEXT),
+        (sanitizing.MAX_TEXT + 1, sanitizing.MAX_TEXT - 1),
     ):
         said = sanitizing.described(NodeDescription(hostname="h" * size)).hostname
         assert said.count("h") == kept
@@ -162,7 +162,7 @@ def test_all_that_a_node_tells_of_itself() -> None:
 
 
 def test_steps_and_text_of_a_template(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine, "MOST_STEPS", 100)
+    monkeypatch.setattr(engine, "MAX_STEPS", 100)
     monkeypatch.setattr(engine, "LARGEST", 1000)
     most = max(count for count in range(1, 100) if renders(f"{{{{range {count}}}}}{{{{end}}}}"))
     assert 40 <= most <= 100

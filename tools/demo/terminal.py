@@ -16,7 +16,7 @@ FLOTA = Path(sys.executable).with_name("flota")
 LAB = f"terminal{os.getpid() % 10000}"
 PROMPT = "m1# "
 _COLUMNS, _ROWS = 118, 200
-_PATIENCE_SECONDS = 120.0
+_TIMEOUT = 120.0
 
 COMPOSE = """\
 services:
@@ -96,7 +96,7 @@ class Terminal:
 
     def wait(self, what: str, fulfilled: Callable[[list[str]], bool]) -> None:
         """Wait until the terminal's text fulfils a condition. Raises TimeoutError with the text."""
-        deadline = time.monotonic() + _PATIENCE_SECONDS
+        deadline = time.monotonic() + _TIMEOUT
         while not fulfilled(lines := self.shown()):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{what} did not come; the terminal shows:\n" + "\n".join(lines[-40:]))

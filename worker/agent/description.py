@@ -48,7 +48,7 @@ class Description:
         """How full the machine is now; what it is short of is news of the machine."""
         if self._gauge is None:
             return NodeUsage()
-        usage = self._gauge.look()
+        usage = self._gauge.poll()
         if tuple(self.current.pressures) != self._gauge.pressures or self._outdated():
             self.refresh()
         return usage

@@ -13,14 +13,14 @@ from random import Random
 from flota.v1.types_pb2 import Peer
 
 _FIRST_WAIT = 0.1
-_LONGEST_WAIT = 2.0
+_MAX_WAIT = 2.0
 _GROWTH = 1.5
 # Seconds for a connection at first, and when all managers took too long again and again. A machine that is gone refuses
 # nothing.
-_SHORTEST_CONNECTING, _LONGEST_CONNECTING = 0.5, 8.0
-# Seconds for the answer to a heartbeat: a leader that is silent for as long is replaced by then, or about to be.
-_SHORTEST_PATIENCE = 1.0
-_LONGEST_PATIENCE = 8.0
+_SHORTEST_CONNECTING, _MAX_CONNECTING = 0.5, 8.0
+# Seconds for the answer to a heartbeat: a leader that is unreachable for as long is replaced by then, or about to be.
+_MIN_TIMEOUT = 1.0
+_MAX_TIMEOUT = 8.0
 
 
 class Managers:
@@ -56,14 +56,14 @@ class Managers:
         everybody = [*self._line, *self._last_resort]
         if self._failed.issuperset(everybody):
             if self._failed:
-                self._connecting = min(_LONGEST_CONNECTING, 2 * self._connecting)
+                self._connecting = min(_MAX_CONNECTING, 2 * self._connecting)
             self._failed.clear()
         return [address for address in dict.fromkeys(everybody) if address not in self._failed]
 
     @property
     def connecting(self) -> float:
         """Seconds for a connection."""
-        return self._connecting if len(self._line) > 1 else _LONGEST_CONNECTING
+        return self._connecting if len(self._line) > 1 else _MAX_CONNECTING
 
     def unreachable(self, address: str) -> None:
         """It is not tried again until all others have failed."""
@@ -76,7 +76,7 @@ class Managers:
         """It could not be reached, or knows no leader. Seconds to wait before the next try."""
         self.unreachable(address)
         wait = self._wait
-        self._wait = min(_LONGEST_WAIT, wait * _GROWTH)
+        self._wait = min(_MAX_WAIT, wait * _GROWTH)
         return wait * self._rng.uniform(0.5, 1.0)
 
     def succeeded(self, address: str) -> None:
@@ -87,7 +87,7 @@ class Managers:
         self._failed.clear()
 
 
-class Patience:
+class Timeouts:
     """How long a manager may take to answer a heartbeat.
 
     Short, for a leader that lost power is only noticed by its silence. But one that was merely slow, and goes on with
@@ -96,7 +96,7 @@ class Patience:
     """
 
     def __init__(self) -> None:
-        self.seconds = _SHORTEST_PATIENCE
+        self.seconds = _MIN_TIMEOUT
         self._session = ""
         self._has_timed_out = False
 
@@ -107,7 +107,7 @@ class Patience:
     def opened(self, session_id: str) -> None:
         """There is a session: the one from before, or another leader's."""
         if session_id != self._session:
-            self.seconds = _SHORTEST_PATIENCE
+            self.seconds = _MIN_TIMEOUT
         elif self._has_timed_out:
-            self.seconds = min(_LONGEST_PATIENCE, 2 * self.seconds)
+            self.seconds = min(_MAX_TIMEOUT, 2 * self.seconds)
         self._session, self._has_timed_out = session_id, False

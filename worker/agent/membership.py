@@ -47,7 +47,7 @@ from flota.worker import metrics
 from flota.worker.agent.assignments import Assigned
 from flota.worker.agent.description import Description
 from flota.worker.agent.link import Companion, Link, first_connected
-from flota.worker.agent.managers import Managers, Patience
+from flota.worker.agent.managers import Managers, Timeouts
 from flota.worker.agent.reporter import Reporter
 from flota.worker.agent.session import Session
 
@@ -57,8 +57,8 @@ _log = structlog.get_logger("agent")
 _LONG_WAIT = 3.0
 # The number of consecutive managers that must reject this node as unknown before it leaves the cluster.
 _REMOVED_AFTER = 3
-# Seconds between looks at this node's certificate, and between tries to connect with a new one.
-_LOOK = 1.0
+# Seconds between checks of this node's certificate, and between tries to connect with a new one.
+_POLL_INTERVAL = 1.0
 # Seconds in which a worker that stops tries to tell a manager, and between two tries.
 _ANNOUNCE_LIMIT, _ANNOUNCE_PAUSE = 3.0, 0.05
 
@@ -124,7 +124,7 @@ class Membership:
         self._session: Session | None = None
         # Retired links, on which calls are still running.
         self._retired: set[asyncio.Task[None]] = set()
-        self._patience = Patience()
+        self._timeout = Timeouts()
         self._address = ""
         self._resume = ""
         self._refusals = 0
@@ -264,7 +264,7 @@ class Membership:
             self._logged_kind = ""
             self._resume = message.session_id
             self._managers.succeeded(self._address)
-            self._patience.opened(message.session_id)
+            self._timeout.opened(message.session_id)
             metrics.SESSION.set(1)
             _log.info("session", session=message.session_id, manager=self._address)
         self._managers.update(message.managers)
@@ -275,7 +275,7 @@ class Membership:
         for taker in self._takers:
             try:
                 taker.apply(assigned.changes, assigned.complete)
-            except Exception:  # noqa: BLE001 - one part's trouble is not the others'
+            except Exception:  # noqa: BLE001 - one part's problem is not the others'
                 _log.exception("applying assignments failed with an internal error", by=type(taker).__name__)
 
     async def in_force(self) -> None:
@@ -320,7 +320,7 @@ class Membership:
             listener=self,
             reporter=self._reporter,
             description=self._description,
-            patience=self._patience.seconds,
+            timeout_seconds=self._timeout.seconds,
         )
         return Link(self._identity, address, make, self._companions)
 
@@ -343,7 +343,7 @@ class Membership:
         reported_root = self._identity.root_pem
         while self._identity.certificate_pem == link.certificate_pem:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK):
+                async with asyncio.timeout(_POLL_INTERVAL):
                     await _first(link.until_lost(), serving)
             if link.lost is not None:
                 raise link.lost
@@ -378,7 +378,7 @@ class Membership:
                 raise
             if link.lost is not None:
                 raise link.lost
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_INTERVAL)
 
     def _after(self, address: str, error: FlotaError) -> float:
         """A session is over or did not come about; seconds until the next try."""
@@ -388,7 +388,7 @@ class Membership:
         self._error = str(error)
         self._log_failure(error, had_session)
         if isinstance(error, DeadlineExceeded):
-            self._patience.timed_out()
+            self._timeout.timed_out()
         if isinstance(error, FailedPrecondition):
             self._resume = ""
         if isinstance(error, NotFound | PermissionDenied):

@@ -25,7 +25,7 @@ _BUSY_FIELDS, _IDLE = 8, (3, 4)
 
 
 class Gauge:
-    """`look` at each heartbeat; `pressures` are those of the last look."""
+    """`poll` at each heartbeat; `pressures` are those of the last poll."""
 
     def __init__(self, directory: Path, containers: Callable[[], int] = lambda: 0, proc: Path = Path("/proc")) -> None:
         """`directory`: on the file system that matters."""
@@ -35,7 +35,7 @@ class Gauge:
         self._cpu = (0, 0)
         self.pressures: tuple[NodePressure.ValueType, ...] = ()
 
-    def look(self) -> NodeUsage:
+    def poll(self) -> NodeUsage:
         """Measure. What cannot be read is 0, and no pressure."""
         usage = NodeUsage(containers=self._containers())
         usage.measured_at.FromNanoseconds(time.time_ns())

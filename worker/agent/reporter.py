@@ -1,6 +1,6 @@
 """The queue of task statuses for the managers: the newest of each task, until it is acknowledged.
 
-Statuses that matter to others (running, ended, trouble) are sent at once, many together while a call is on its way.
+Statuses that matter to others (running, ended, problem) are sent at once, many together while a call is on its way.
 Only the last of several tasks that start does not wait for the answer to earlier reports: managers answer when they
 have stored them, and while many tasks start they wait for more.
 The states before RUNNING only show progress to users: one that lasts no second is never sent, so that a start
@@ -27,7 +27,7 @@ Send = Callable[[list[Update]], Awaitable[None]]
 
 # Seconds between calls, and for which a status must last that is only for information.
 GAP = 0.02
-PATIENCE = 1.0
+TIMEOUT = 1.0
 _AT_ONCE = 1000
 
 
@@ -54,7 +54,7 @@ class Reporter:
         if status.state <= TaskState.TASK_STATE_ASSIGNED:
             return
         matters = status.state >= TaskState.TASK_STATE_RUNNING or bool(status.error)
-        due = self._time() + (0.0 if matters else PATIENCE)
+        due = self._time() + (0.0 if matters else TIMEOUT)
         before = self._waiting.get(task_id)
         if before is not None and not matters:
             # Frequent changes are sent only from time to time.

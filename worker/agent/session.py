@@ -86,16 +86,16 @@ class Session:
         listener: Listener,
         reporter: Reporter,
         description: Description,
-        patience: float = 2.0,
+        timeout_seconds: float = 2.0,
     ) -> None:
-        """`patience`: seconds for the answer to a heartbeat; no less than the heartbeats' period."""
+        """`timeout_seconds`: seconds for the answer to a heartbeat; no less than the heartbeats' period."""
         self.id = ""
         self._stub = DispatcherStub(channel)
         self._channel = channel
         self._listener = listener
         self._reporter = reporter
         self._description = description
-        self._patience = patience
+        self._timeout = timeout_seconds
         # The newest message to confirm.
         self._to_confirm = 0
         self._confirmable = asyncio.Event()
@@ -182,7 +182,7 @@ class Session:
 
     async def _heartbeat(self, described: NodeDescription) -> None:
         """Heartbeats; one is sent at once when there is news of the machine, of which managers know `described`."""
-        limit = self._patience
+        limit = self._timeout
         # This manager may have begun to lead just now.
         held = HeldImages()
         while True:
@@ -196,7 +196,7 @@ class Session:
             answer = await self._reports.heartbeat(request, limit)
             described, held = now, images
             period = answer.period.seconds + answer.period.nanos / 1e9
-            limit = max(self._patience, period)
+            limit = max(self._timeout, period)
             # Not quicker than that, however much happens here.
             await asyncio.sleep(min(_NEWS_PAUSE, period * _EARLY))
             with suppress(TimeoutError):

@@ -26,7 +26,7 @@ _CHECKSUM = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]
 _GIT_OPTIONS = ("ref", "branch", "tag", "subdir", "checksum", "commit", "keep-git-dir", "submodules")
 _CHUNK = 1 << 20
 # Seconds: without a byte from a server, and for one command of git.
-_SILENCE, _GIT_LIMIT = 120.0, 3600.0
+_IDLE_TIMEOUT, _GIT_LIMIT = 120.0, 3600.0
 
 Git = Callable[..., Awaitable[str]]
 
@@ -63,7 +63,7 @@ async def download(url: str, directory: Path, checksum: str, client: Client) -> 
     elif token := await client.secret(f"HTTP_AUTH_TOKEN_{parts.hostname}"):
         headers["Authorization"] = f"Bearer {token.decode().strip()}"
     digest = hashlib.new(checksum.partition(":")[0] or "sha256")
-    limits = aiohttp.ClientTimeout(sock_connect=_SILENCE, sock_read=_SILENCE)
+    limits = aiohttp.ClientTimeout(sock_connect=_IDLE_TIMEOUT, sock_read=_IDLE_TIMEOUT)
     modified = 0.0
     try:
         # A redirect may be signed, so it is followed as written. A Content-Encoding is decoded, as in BuildKit.

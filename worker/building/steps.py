@@ -30,7 +30,7 @@ from flota.worker.runtime.workspace import Tree, Workspace
 # Raise it when the same step would make another layer than before.
 _KEY_VERSION = 2
 # The names of all layers must fit into the options of one mount.
-_MOST_LAYERS = 250
+_MAX_LAYERS = 250
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -110,8 +110,8 @@ class Build:
 
     async def commit(self, draft: Draft, keys: Sequence[str], changes: Path) -> None:
         """Add the directory `changes` to the draft as a layer, and cache it. Raises ValueError, OSError, FlotaError."""
-        if len(draft.snapshot.layers) >= _MOST_LAYERS:
-            raise ValueError(f"an image has at most {_MOST_LAYERS} layers")
+        if len(draft.snapshot.layers) >= _MAX_LAYERS:
+            raise ValueError(f"an image has at most {_MAX_LAYERS} layers")
         await self.make_room()
         with TemporaryFile(dir=self.place) as tar:
             diff_id = await in_thread(write_layer, changes, tar)

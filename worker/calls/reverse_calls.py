@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger("calls")
 _FIRST_PAUSE = 0.2
-_LONGEST_PAUSE = 5.0
+_MAX_PAUSE = 5.0
 _MANAGER = Caller(Kind.CALLER_MANAGER)
 
 
@@ -67,7 +67,7 @@ class ReverseCalls:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause):
                         await retired.wait()
-                pause = min(2 * pause, _LONGEST_PAUSE)
+                pause = min(2 * pause, _MAX_PAUSE)
 
     async def _answer(self, call: NodeCall, stub: "NodeCallsAsyncStub") -> None:
         stream: Any = stub.Answer()
@@ -104,7 +104,7 @@ class ReverseCalls:
             return AnswerMessage.End()
         except grpc.aio.AioRpcError:
             raise
-        except Exception as error:  # noqa: BLE001 - one call's trouble is not the others'
+        except Exception as error:  # noqa: BLE001 - one call's problem is not the others'
             if not isinstance(error, FlotaError):
                 _log.exception("a call failed with an internal error", method=path)
             code, message = status_of(error)

@@ -13,7 +13,7 @@ from flota.worker.images.compression import Readable, plain
 from flota.worker.images.errors import Withdrawn
 from flota.worker.images.registry.partial_blobs import Blob
 
-# Seconds between looks at a file that has not grown. Waking readers at every write would cost more, in smaller pieces.
+# Seconds between checks of a file that has not grown. Waking readers at every write would cost more, in smaller pieces.
 POLL = 0.05
 # Unverified data may fill the disk with this many times a layer's size, and some bytes more. Real layers stay far
 # below; others are unpacked when they are verified.

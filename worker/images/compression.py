@@ -11,7 +11,7 @@ from typing import Protocol
 from zlib_ng import zlib_ng
 
 _CHUNK = 256 << 10
-LONGEST_MAGIC = 6
+MAX_MAGIC = 6
 
 
 class Readable(Protocol):
@@ -27,7 +27,7 @@ class Damaged(Exception):
 def plain(source: Readable) -> Readable:
     """The content of `source`, decompressed; reading it may raise Damaged."""
     begin = b""
-    while len(begin) < LONGEST_MAGIC and (more := source.read(LONGEST_MAGIC - len(begin))):
+    while len(begin) < MAX_MAGIC and (more := source.read(MAX_MAGIC - len(begin))):
         begin += more
     whole = _Whole(begin, source)
     for magic, opener in _FORMATS:

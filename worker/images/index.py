@@ -17,7 +17,7 @@ from flota.worker.images.files import write_with_reserve
 _VERSION = 1
 _NO_BYTES = f"sha256:{hashlib.sha256().hexdigest()}"
 # The whole index is written at every change; the least recently used steps make way for more.
-MOST_STEPS = 5000
+MAX_STEPS = 5000
 
 
 @dataclass(frozen=True)
@@ -199,7 +199,7 @@ class Index:
     def with_steps(self, steps: Mapping[str, StepRecord], layers: Mapping[str, LayerRecord]) -> Index:
         """With these steps, which replace those of the same keys, and their layers."""
         merged = {**self.steps, **steps}
-        surplus = sorted(merged, key=lambda key: merged[key].used)[:-MOST_STEPS]
+        surplus = sorted(merged, key=lambda key: merged[key].used)[:-MAX_STEPS]
         return replace(self, steps=merged, layers={**layers, **self.layers}).without((), surplus)
 
     def without(self, image_ids: Iterable[str], keys: Iterable[str] = ()) -> Index:

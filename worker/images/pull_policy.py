@@ -32,7 +32,7 @@ _log = structlog.get_logger("images")
 # Seconds that a task waits for the registry that its image came from.
 _REFRESH_LIMIT = 10.0
 # An unreachable registry is not asked again for a second, and ten times as long as the attempt took; a minute at most.
-_SHORTEST_PAUSE, _PAUSE_FACTOR, _LONGEST_PAUSE = 1.0, 10, 60.0
+_SHORTEST_PAUSE, _PAUSE_FACTOR, _MAX_PAUSE = 1.0, 10, 60.0
 
 T = TypeVar("T")
 Credentials = Callable[[], Awaitable[str]]
@@ -44,7 +44,7 @@ async def no_credentials() -> str:
 
 
 # Tags whose last resolution is remembered.
-_MOST_RESOLVED = 1000
+_MAX_RESOLVED = 1000
 
 
 class Space(Protocol):
@@ -155,7 +155,7 @@ class PullPolicy:
             known = await resolve(self._registries, name, auth)
         if not name.digest:
             self._resolved[name] = known
-        if len(self._resolved) > _MOST_RESOLVED:
+        if len(self._resolved) > _MAX_RESOLVED:
             del self._resolved[next(iter(self._resolved))]
         return known
 
@@ -221,7 +221,7 @@ class PullPolicy:
         except RegistryUnreachable as error:
             why = str(error)
         self._reachability.doubt(name)
-        pause = min(_SHORTEST_PAUSE + _PAUSE_FACTOR * (now() - began), _LONGEST_PAUSE)
+        pause = min(_SHORTEST_PAUSE + _PAUSE_FACTOR * (now() - began), _MAX_PAUSE)
         raise RegistryUnreachable(self._pause(name, limit, pause, why))
 
     def _pause(self, name: ImageReference, limit: float, seconds: float, why: str) -> str:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 # Layers recreated and sent at the same time.
 _AT_ONCE = 3
 # Repositories from which layers may be mounted: each one adds a scope to every token request.
-_MOST_SOURCES = 5
+_MAX_SOURCES = 5
 # Compression level of gzip, which every engine reads: 6 takes twice as long for 4 % less.
 _LEVEL = 4
 _GZIP = 31
@@ -104,10 +104,10 @@ class Pusher:
         sources = sorted({path for found in known.values() for one in found for path in one.paths} - {name.path})
         place = Path(tempfile.mkdtemp(dir=self._incoming, prefix="push-"))
         try:
-            async with self._registries.destination(name, auth, sources[:_MOST_SOURCES]) as there:
+            async with self._registries.destination(name, auth, sources[:_MAX_SOURCES]) as there:
                 report(Progress(f"Pushing to {name.familiar_name}"))
                 push = _Push(self._images, self._threads, there, place, report)
-                stored = await push.layers(image.layers, known, sources[:_MOST_SOURCES])
+                stored = await push.layers(image.layers, known, sources[:_MAX_SOURCES])
                 await push.configuration(image)
                 kind, manifest = _manifest(image, stored, origins)
                 await there.manifest(name.tag, kind, manifest)

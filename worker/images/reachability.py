@@ -18,7 +18,7 @@ _FIRST_WAIT, _LATER_WAIT = 1.0, 0.1
 # Seconds that an attempt may take.
 _LIMIT = 30.0
 # Registries that are remembered.
-_MOST = 1000
+_MAX_REGISTRIES = 1000
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class Reachability:
         """As far as that is known after a moment."""
         now, last = asyncio.get_running_loop().time(), self._attempts.get(name.host)
         if last is None or (last.task.done() and not _succeeded(last)):
-            if len(self._attempts) >= _MOST:
+            if len(self._attempts) >= _MAX_REGISTRIES:
                 self._attempts = {host: one for host, one in self._attempts.items() if not one.task.done()}
             task = asyncio.create_task(self._attempt(name), name=f"reach {name.host}")
             last = self._attempts[name.host] = _Attempt(task, now + (_FIRST_WAIT if last is None else _LATER_WAIT))

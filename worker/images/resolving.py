@@ -21,7 +21,7 @@ _MANIFEST = "application/vnd.oci.image.manifest.v1+json"
 _INDEX = "application/vnd.oci.image.index.v1+json"
 # The platform that builders give to attestations, which are not images.
 _UNKNOWN = "unknown"
-_MOST_INDEXES = 32
+_MAX_INDEXES = 32
 
 # An entry of an index, and the indexes that lead to it.
 _Entry = tuple[Mapping[str, Any], list[Manifest]]
@@ -83,8 +83,8 @@ async def _entries(repository: "Repository", name: ImageReference, chain: list[M
         for entry in way[-1].images():
             if not is_open_index(entry):
                 found.append((entry, way))
-            elif (opened := opened + 1) > _MOST_INDEXES:
-                raise BadImage(f"{name.familiar} has more than {_MOST_INDEXES} indexes without a platform")
+            elif (opened := opened + 1) > _MAX_INDEXES:
+                raise BadImage(f"{name.familiar} has more than {_MAX_INDEXES} indexes without a platform")
             else:
                 waiting.append([*way, await _named(repository, name, entry)])
     return found

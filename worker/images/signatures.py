@@ -17,7 +17,7 @@ from flota.worker.images.registry.client import Registries
 _KIND = "application/vnd.dev.cosign.simplesigning.v1+json"
 _SIGNATURE = "dev.cosignproject.cosign/signature"
 # Most signatures that are returned.
-MOST = 20
+MAX_SIGNATURES = 20
 _LARGEST = 64 << 10
 
 
@@ -46,6 +46,6 @@ def _layers(data: bytes, name: ImageReference) -> list[Any]:
             and 0 < int(layer["size"]) <= _LARGEST
             and isinstance(layer["digest"], str)
             and isinstance(layer.get("annotations", {}).get(_SIGNATURE), str)
-        ][:MOST]
+        ][:MAX_SIGNATURES]
     except (ValueError, KeyError, TypeError, AttributeError):
         raise BadImage(f"the signatures of {name.familiar} are damaged") from None

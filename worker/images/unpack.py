@@ -44,7 +44,7 @@ _OPAQUE = ".wh..wh..opq"
 _AUFS_PRIVATE = ".wh..wh."
 _XATTR = "SCHILY.xattr."
 _NEW_FILE = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
-_LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_PATH_ONLY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 # About half the range of a signed 64-bit count of nanoseconds.
 _LAST_TIME = 1 << 62
 

@@ -23,7 +23,7 @@ from typing import BinaryIO
 _PACKED = "gz"
 _UNFINISHED = "new"
 # conmon may put a file in place while we look: then we look again.
-_LOOKS = 5
+_MAX_POLLS = 5
 _CHUNK = 1 << 20
 _FASTEST = 1
 _MODE = 0o600
@@ -87,7 +87,7 @@ def arrange(log: Path, keep: int) -> list[Path]:
 
     Gives back the full ones that are not compressed, of which nothing is written any more. Raises OSError.
     """
-    for _ in range(_LOOKS):
+    for _ in range(_MAX_POLLS):
         if _number(log) and _prepare(log):
             break
     there = full(log)

@@ -36,9 +36,9 @@ if TYPE_CHECKING:
 _log = structlog.get_logger("logs")
 _THREADS = 2
 _FIRST_PAUSE = 0.2
-_LONGEST_PAUSE = 5.0
+_MAX_PAUSE = 5.0
 # Bytes in one message, about.
-_MOST = 256 << 10
+_MAX_BYTES = 256 << 10
 
 
 class LogPublisher:
@@ -90,7 +90,7 @@ class LogPublisher:
             with suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await retired.wait()
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            pause = min(2 * pause, _MAX_PAUSE)
 
     def _take(self, message: SubscriptionMessage, stub: "LogBrokerAsyncStub", serving: "_Serving") -> None:
         self._close(message.id)
@@ -108,7 +108,7 @@ class LogPublisher:
             _log.info("sending logs was interrupted", subscription=subscription.id, reason=error.details())
         except OSError as error:
             _log.warning("cannot read logs", subscription=subscription.id, error=str(error))
-        except Exception:  # noqa: BLE001 - one subscriber's trouble is not the others'
+        except Exception:  # noqa: BLE001 - one subscriber's problem is not the others'
             _log.exception("a log subscription failed with an internal error", subscription=subscription.id)
         finally:
             known = self._subscriptions.get(subscription.id)
@@ -239,6 +239,6 @@ class _Subscription:
             while reader.needs_more:
                 await loop.run_in_executor(self._threads, reader.read_part)
         messages = merged(readers)
-        for part in parts(messages, _MOST):
+        for part in parts(messages, _MAX_BYTES):
             await self._call.write(PublishLogsMessage(subscription_id=self.id, messages=part))
         return bool(messages)

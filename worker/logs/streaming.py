@@ -9,7 +9,7 @@ from flota.worker.logs.changes import Changes
 from flota.worker.logs.merging import Reader, TaskLog, merged, parts
 
 # Bytes in one message, about.
-_MOST = 256 << 10
+_MAX_BYTES = 256 << 10
 # Seconds between checks whether a silent container has ended.
 _PERIOD = 0.5
 
@@ -34,7 +34,7 @@ async def follow(changes: Changes, log: Callable[[], TaskLog], options: LogOptio
                         await asyncio.to_thread(reader.read_part)
                     if not (messages := merged([reader])):
                         break
-                    for part in parts(messages, _MOST):
+                    for part in parts(messages, _MAX_BYTES):
                         yield part
                 if reader.finished:
                     return

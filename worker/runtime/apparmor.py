@@ -13,7 +13,7 @@ NAME = "flota-default"
 # The name in specs for no profile, and Docker's name for the default one.
 UNCONFINED, DOCKERS = "unconfined", "docker-default"
 _LABEL = Path("/proc/self/attr/current")
-_PATIENCE = 60.0
+_TIMEOUT = 60.0
 
 _PROFILE = """
 profile flota-default flags=(attach_disconnected, mediate_deleted) {
@@ -69,7 +69,7 @@ def load() -> None:
             capture_output=True,
             text=True,
             errors="replace",
-            timeout=_PATIENCE,
+            timeout=_TIMEOUT,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise NotLoaded(str(error)) from None

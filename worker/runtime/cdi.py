@@ -23,7 +23,7 @@ from flota.worker.runtime.container import BadContainer
 
 # The later directory wins where both describe a device.
 DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
-_LARGEST, _MOST = 4 << 20, 100
+_LARGEST, _MAX_BYTES = 4 << 20, 100
 _KIND = re.compile(r"[a-z0-9.-]+/([a-zA-Z0-9](?:[\w.-]*[a-zA-Z0-9])?)", re.ASCII)
 _HOOKS = ("prestart", "createRuntime", "createContainer", "startContainer", "poststart", "poststop")
 _NOT_DONE = ("intelRdt", "netDevices")
@@ -79,7 +79,7 @@ class Reader:
                 files = sorted(one for one in directory.iterdir() if one.suffix in (".json", ".yaml"))
             except OSError:
                 continue
-            yield from files[:_MOST]
+            yield from files[:_MAX_BYTES]
 
     def _all(self) -> Iterator[tuple[str, Described]]:
         for file in self._files():

@@ -15,7 +15,7 @@ _KINDS = {stat.S_IFCHR: "c", stat.S_IFBLK: "b"}
 # Entries of /dev that every container has its own of.
 _OWN = {"pts", "ptmx", "shm", "mqueue", "fd", "console"}
 # Most devices of one directory: a mistake such as /proc would give very many.
-_MOST = 1000
+_MAX_DEVICES = 1000
 
 
 class Found(NamedTuple):
@@ -60,8 +60,8 @@ def _find(device: Device) -> Iterator[Found]:
         raise BadContainer(f"device {device.source} cannot be used: {error.strerror}") from None
     if not inside:
         raise BadContainer(f"there is no device in {device.source} on this node")
-    if len(inside) > _MOST:
-        raise BadContainer(f"there are more than {_MOST} devices in {device.source}: name those that are needed")
+    if len(inside) > _MAX_DEVICES:
+        raise BadContainer(f"there are more than {_MAX_DEVICES} devices in {device.source}: name those that are needed")
     for file in inside:
         yield found(file, target / file.relative_to(source), device.permissions, file.stat())
 

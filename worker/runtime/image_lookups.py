@@ -42,15 +42,15 @@ class ImageLookups:
         _once(self._programs, container, question, partial(_check_program, rootfs, *question))
 
 
-def _once(known: dict[Hashable, T], container: Container, question: Hashable, look: Callable[[], T]) -> T:
+def _once(known: dict[Hashable, T], container: Container, question: Hashable, poll: Callable[[], T]) -> T:
     if container.again:
-        return look()
+        return poll()
     key = (container.layers, question)
     with suppress(KeyError):
         return known[key]
     if len(known) >= _KEPT:
         known.clear()
-    answer = known[key] = look()
+    answer = known[key] = poll()
     return answer
 
 

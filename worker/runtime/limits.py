@@ -15,7 +15,7 @@ _MIN_CPU_QUOTA_US = 1000
 # The kernel's minimum; smaller values are raised to it, as in Docker.
 _MIN_CPU_SHARES = 2
 # The kernel's CONFIG_NR_CPUS at its largest.
-_MOST_CPUS = 8192
+_MAX_CPUS = 8192
 # The soft limit is the one that programs with select() expect; the hard limit is for programs that raise it.
 _NOFILE_SOFT, _NOFILE_HARD = 1024, 524288
 _UNLIMITED = (1 << 64) - 1
@@ -84,7 +84,7 @@ def numbers(text: str) -> set[int]:
         first, _, last = part.strip().partition("-")
         if not (first.isascii() and first.isdigit() and (not last or (last.isascii() and last.isdigit()))):
             raise ValueError(f"invalid list of processors or memory nodes {text!r}: such as 0-2,5 is needed")
-        if max(int(first), int(last or first)) > _MOST_CPUS or int(last or first) < int(first):
+        if max(int(first), int(last or first)) > _MAX_CPUS or int(last or first) < int(first):
             raise ValueError(f"invalid list of processors or memory nodes {text!r}: {part} is not possible")
         found.update(range(int(first), int(last or first) + 1))
     return found

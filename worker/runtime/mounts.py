@@ -31,7 +31,7 @@ _MS_REC = 16384
 _MS_PRIVATE = 1 << 18
 _SYS_OPENAT2 = 437
 _RESOLVE_IN_ROOT = 0x10
-_OPEN_TRIES = 10_000
+_OPEN_ATTEMPTS = 10_000
 _CLONE_FS = 0x200
 _MNT_DETACH = 2
 _ESCAPE = re.compile(r"\\([0-7]{3})")
@@ -92,7 +92,7 @@ def open_inside(root: Path, path: str, flags: int) -> int:
     top = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         how = struct.pack("QQQ", flags | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT)
-        for _ in range(_OPEN_TRIES):
+        for _ in range(_OPEN_ATTEMPTS):
             found: int = _libc.syscall(_SYS_OPENAT2, top, os.fsencode(path), how, len(how))
             # Any mount or rename on the machine while a ".." is resolved means EAGAIN (openat2(2)).
             if found >= 0 or ctypes.get_errno() != errno.EAGAIN:

@@ -26,7 +26,7 @@ _STOPS_WITHIN = 0.2
 # Seconds for a parent to collect its dead children before it gets a signal that it may handle; some never do.
 _COLLECTS_WITHIN = 1.0
 _PAUSE = 0.000_2
-# Seconds between looks at a process that takes its time to end.
+# Seconds between checks of a process that takes its time to end.
 _POLL = 0.01
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -59,8 +59,8 @@ def _signal(pid: int, number: int, group: int, deadline: float, insist: bool) ->
     pending = _wait(pid, time.monotonic() + _STOPS_WITHIN) if is_traced else None
     signalled: set[int] = set()
     alive: list[int] = []
-    patience = _COLLECTS_WITHIN
-    while patience > 0 and (children := [one for one in _children(pid) if not _is_spared(one, number, group)]):
+    timeout_seconds = _COLLECTS_WITHIN
+    while timeout_seconds > 0 and (children := [one for one in _children(pid) if not _is_spared(one, number, group)]):
         alive = list(filter(_is_alive, children))
         if new := set(alive) - signalled:
             signalled |= new
@@ -75,7 +75,7 @@ def _signal(pid: int, number: int, group: int, deadline: float, insist: bool) ->
                 _ptrace(_SYSCALL, pid, pending)
             pending = _wait(pid, now + _STOPS_WITHIN)
         if not alive:
-            patience -= time.monotonic() - now
+            timeout_seconds -= time.monotonic() - now
     if is_traced and pending is None and _ptrace(_INTERRUPT, pid):
         pending = _wait(pid, time.monotonic() + _STOPS_WITHIN)
     if _is_alive(pid) and (insist or not any(map(_is_alive, alive))):

@@ -71,7 +71,7 @@ from flota.worker.runtime.processes import Completed
 from flota.worker.runtime.rootfs import ContainerPaths, container_paths
 from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
-from flota.worker.runtime.watchdogs import Keepers
+from flota.worker.runtime.watchdogs import Watchdogs
 from flota.worker.runtime.workspace import Workspace
 from flota.worker.volumes.store import Volumes
 
@@ -150,7 +150,9 @@ class Runtime:
         # The kernel has one lock for changes of control groups: more threads would only wait for it.
         self._cgroup_thread = Threads("cgroups")
         await self._in_thread(self._cgroups.prepare)
-        self.keepers = Keepers(self._bundles, self._cgroups, self._cgroup_thread, lambda id: self._known(id).pidfd())
+        self.watchdogs = Watchdogs(
+            self._bundles, self._cgroups, self._cgroup_thread, lambda id: self._known(id).pidfd()
+        )
         self._machine = machine.with_swap_known(self._machine)
         self._gauges = Gauges(self._machine)
         filters = Filters(self._program.state_root)
@@ -509,7 +511,7 @@ class Runtime:
                 phase = Phase.RUNNING if self._program.started(container_id) else Phase.CREATED
                 result[container_id] = ContainerState(phase, pid=record.pid)
         for container_id in result:
-            self.keepers.end_freeze(container_id)
+            self.watchdogs.end_freeze(container_id)
         self._freezer.adopt(name for name, one in result.items() if one.phase == Phase.RUNNING)
         return result
 
@@ -573,7 +575,7 @@ class Runtime:
             except TimeoutError:
                 raise ContainerError(f"container {container_id} does not end though it was killed") from None
         await self._leave_group(container_id)
-        await self.keepers.until_gone(container_id)
+        await self.watchdogs.until_gone(container_id)
         await self._rotation.unfollow(container_id)
         if not keep_log and not keep_files:
             await self._shipper.detach(container_id, self._paths(container_id).log)

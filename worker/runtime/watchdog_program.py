@@ -1,4 +1,4 @@
-"""The keeper of one container: kills it when its lease has run out, and thaws it when a freeze lasts too long.
+"""The watchdog of one container: kills it when its lease has run out, and thaws it when a freeze lasts too long.
 
     python -I -S watchdog_program.py BUNDLE FREEZER_GROUP PIDFD
 
@@ -16,8 +16,8 @@ import sys
 import time
 
 LEASE_FILE, THAW_FILE = "lease-until", "frozen-until"
-# Seconds between looks at the files.
-_LOOK = 0.1
+# Seconds between checks of the files.
+_POLL_INTERVAL = 0.1
 
 
 def now() -> float:
@@ -84,7 +84,7 @@ def keep(bundle: str, group: str, pidfd: int) -> None:
         if min(lease, thaw) <= at:
             with contextlib.suppress(OSError):
                 set_frozen(group, False)
-        wait = min([_LOOK, *(max(0.0, one - now()) for one in (lease, thaw) if one > at)])
+        wait = min([_POLL_INTERVAL, *(max(0.0, one - now()) for one in (lease, thaw) if one > at)])
 
 
 def main() -> None:
@@ -99,7 +99,7 @@ def main() -> None:
         try:
             keep(bundle, group, int(pidfd))
         except BaseException:
-            # Without its keeper a container must not outlive its lease.
+            # Without its watchdog a container must not outlive its lease.
             if os.path.exists(f"{bundle}/{LEASE_FILE}"):
                 _kill(group, int(pidfd))
             raise

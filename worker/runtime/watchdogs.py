@@ -1,4 +1,4 @@
-"""Starts the keepers of containers (watchdog_program.py), and tells them their deadlines."""
+"""Starts the watchdogs of containers (watchdog_program.py), and tells them their deadlines."""
 
 import asyncio
 import fcntl
@@ -29,7 +29,7 @@ class Freezable:
     deadline_file: str
 
 
-class Keepers:
+class Watchdogs:
     """All methods on the event loop. `pidfd_of` gives a new pidfd of a container's first process, or -1."""
 
     def __init__(self, bundles: Path, cgroups: Cgroups, thread: Threads, pidfd_of: Callable[[str], int]) -> None:
@@ -66,7 +66,7 @@ class Keepers:
             file.unlink(missing_ok=True)
 
     async def until_gone(self, container_id: str) -> None:
-        """Wait a moment for the keeper of a container that has ended, if it had one."""
+        """Wait a moment for the watchdog of a container that has ended, if it had one."""
         with suppress(OSError), ExitStack() as stack:
             lock = os.open(f"{self._bundles}/{container_id}/keeper", os.O_RDWR | os.O_CLOEXEC)
             stack.callback(os.close, lock)
@@ -77,7 +77,7 @@ class Keepers:
                 await asyncio.sleep(_END_PAUSE)
 
     async def _ensure(self, container_id: str) -> None:
-        """Start its keeper unless it has one, which holds a lock for as long as it lives."""
+        """Start its watchdog unless it has one, which holds a lock for as long as it lives."""
         bundle = self._bundles / container_id
         try:
             with ExitStack() as stack:

@@ -23,7 +23,7 @@ from flota.v1.types_pb2 import NetworkAttachment, NetworkAttachmentConfig, TaskS
 # Until addresses have come: a network may have none left for a while.
 _LIMIT = 20.0
 # Until names are withdrawn: a node without managers leaves all the same.
-_PATIENCE = 1.0
+_TIMEOUT = 1.0
 
 Ask = Callable[[AttachNetworkRequest], Awaitable[str]]
 Report = Callable[[str, TaskStatus], None]
@@ -110,7 +110,7 @@ class NetworkAttachments:
             self._withdrawn.add(task.id)
             self._report_status(task, TaskState.TASK_STATE_RUNNING, "leaving", unready=True)
         with suppress(TimeoutError):
-            async with asyncio.timeout(_PATIENCE):
+            async with asyncio.timeout(_TIMEOUT):
                 await self._changes.wait_for(lambda: not any(task.id in self._withdrawn for task in tasks))
         self._withdrawn -= {task.id for task in tasks}
 

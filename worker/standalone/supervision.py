@@ -38,7 +38,7 @@ from flota.worker.tasks.state_machine import ASSIGNED, READY, RUNNING, SHUTDOWN,
 _log = structlog.get_logger("containers")
 
 # Restart backoff: doubled each time, reset after a run that lasted.
-_FIRST_PAUSE, _LONGEST_PAUSE, _LASTING = 0.1, 60.0, 10.0
+_FIRST_PAUSE, _MAX_PAUSE, _LASTING = 0.1, 60.0, 10.0
 # Seconds to wait for an announced attach that does not come.
 _ATTACHING = 10.0
 # The exit code of a container that ended while no worker ran.
@@ -193,13 +193,13 @@ class SupervisedContainer:
                         await self._stop_requested.wait()
                     break
                 except TimeoutError:
-                    pause = min(2 * pause, _LONGEST_PAUSE)
+                    pause = min(2 * pause, _MAX_PAUSE)
                     self.record.restarts += 1
         except FailedPrecondition as error:
             if started is not None and not started.done():
                 started.set_exception(error)
             _log.warning("cannot start a container", container=self.id, reason=str(error))
-        except Exception as error:  # noqa: BLE001 - one container's trouble is not the others'
+        except Exception as error:  # noqa: BLE001 - one container's problem is not the others'
             if started is not None and not started.done():
                 started.set_exception(FailedPrecondition(str(error)))
             _log.exception("running a container failed with an internal error", container=self.id)

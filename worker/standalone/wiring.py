@@ -28,7 +28,7 @@ from flota.worker.standalone.bridges import Bridges
 _log = structlog.get_logger("containers")
 
 # Between tries to settle: doubled each time.
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.5, 30.0
+_FIRST_PAUSE, _MAX_PAUSE = 0.5, 30.0
 _NAMES_ONLY = (HOST, NONE)
 
 EditHosts = Callable[[Callable[[str], str]], Awaitable[None]]
@@ -83,7 +83,7 @@ class Wiring:
         pause = _FIRST_PAUSE
         while not await self._settled():
             await asyncio.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
+            pause = min(2 * pause, _MAX_PAUSE)
 
     async def leave(self) -> None:
         """The worker stops: what is under way is the next one's to settle."""

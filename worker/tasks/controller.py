@@ -63,11 +63,11 @@ _GRACE = 10.0
 # Seconds between retries after a temporary fault, and how many tries there are before the task fails: the managers may
 # then place another one elsewhere.
 _PAUSE = 1.0
-_TRIES = 10
+_ATTEMPTS = 10
 # The pause when a registry asks for a longer one.
-_LONGEST_PAUSE = 20.0
-# Seconds between looks at a predecessor that has not ended.
-_LOOK = 0.05
+_MAX_PAUSE = 20.0
+# Seconds between checks of a predecessor that has not ended.
+_POLL_INTERVAL = 0.05
 # Faults with a message for users; those that a retry will not mend, with the exceptions that it may.
 _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
@@ -253,7 +253,7 @@ class Controller:
             await self._leave_networks()
             if await self._parts.managers_take_over(self.id, self.status, 0.0):
                 break
-            # Managers that return must not prefer it to a stand-in that works.
+            # Managers that return must not prefer it to a replacement task that works.
             self._observe(RUNNING, "ended while no manager answers: waiting to restart", outcome.error, unready=True)
             if await self._parts.managers_take_over(self.id, self.status, due - now()):
                 break
@@ -290,7 +290,7 @@ class Controller:
     async def _attempt(self, step: Step) -> Outcome | None:
         """Do the work of a step, with retries; an outcome if it ended the task."""
         failed = partial(Outcome, step.failure, _state_name(step.failure))
-        for tries in count(1):
+        for attempts in count(1):
             pause = _PAUSE
             try:
                 return await self._perform(step.work)
@@ -299,11 +299,11 @@ class Controller:
                 return failed(str(error), await self._stop())
             except _FAULTS as error:
                 is_permanent = isinstance(error, _PERMANENT) and not isinstance(error, _TRANSIENT)
-                if is_permanent or tries == _TRIES or self._parts.again:
+                if is_permanent or attempts == _ATTEMPTS or self._parts.again:
                     return failed(str(error))
                 self._observe(self.status.state, f"{_state_name(self.status.state)}: trying again", str(error))
                 if isinstance(error, RateLimited):
-                    pause = max(pause, min(error.wait, _LONGEST_PAUSE))
+                    pause = max(pause, min(error.wait, _MAX_PAUSE))
             except Exception as error:  # noqa: BLE001 - a defect must not affect other tasks
                 _log.exception("a task failed with an internal error", task=self.id, step=step.work.name.lower())
                 return failed(f"a defect of flota: {type(error).__name__}: {error}")
@@ -331,7 +331,7 @@ class Controller:
     async def _start(self) -> Outcome | None:
         while not self._launched and (other := self._predecessor(self)) is not None:
             self._observe(STARTING, f"waiting for its predecessor {other.id[:12]} on this node")
-            await asyncio.sleep(_LOOK)
+            await asyncio.sleep(_POLL_INTERVAL)
         if not self._launched and self._lease and self._parts.leases is not None:
             self._observe(STARTING, "waiting for its lease")
             await self._parts.leases.acquire(self.id, self._lease)

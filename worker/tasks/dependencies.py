@@ -92,7 +92,7 @@ async def _no_credentials(task_id: str) -> str:
     return ""
 
 
-async def _never_restarted_here(task_id: str, status: TaskStatus, patience: float) -> bool:
+async def _never_restarted_here(task_id: str, status: TaskStatus, timeout_seconds: float) -> bool:
     return True
 
 

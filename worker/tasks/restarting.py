@@ -31,7 +31,7 @@ class LocalRestarts:
         if task.desired_state in ENDINGS or policy.condition == RestartPolicy.CONDITION_NONE:
             return None
         if task.HasField("set_aside") or (outcome.exit is not None and outcome.exit.by_reboot):
-            # A stand-in may be running.
+            # A replacement task may be running.
             return None
         if succeeded and (policy.condition != RestartPolicy.CONDITION_ANY or task.desired_state == COMPLETE):
             return None

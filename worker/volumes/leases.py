@@ -1,7 +1,7 @@
 """The leases of this node's tasks: such a task starts only with one, and is killed when it runs out.
 
 A lease lasts from the moment its request was sent, however late the answer comes. This module renews leases; the
-container's keeper does the killing (runtime/watchdog_program.py). The managers' side is manager/volumes/leases/.
+container's watchdog does the killing (runtime/watchdog_program.py). The managers' side is manager/volumes/leases/.
 """
 
 import asyncio
@@ -23,13 +23,13 @@ from flota.worker.runtime.container import ContainerError
 
 _log = structlog.get_logger("leases")
 # Renewals in the time of one lease; and seconds between them at most, and after a failure or refusal.
-_RENEWALS, _LONGEST_PERIOD, _RETRY = 10, 5.0, 0.25
+_RENEWALS, _MAX_PERIOD, _RETRY = 10, 5.0, 0.25
 
 # Asks the leader about these tasks, waiting so many seconds at most; gives those that were granted.
 Ask = Callable[[list[str], float], Awaitable[Iterable[str]]]
 
 
-class Keepers(Protocol):
+class Watchdogs(Protocol):
     """worker/runtime/watchdogs.py."""
 
     def now(self) -> float: ...
@@ -41,15 +41,15 @@ class Keepers(Protocol):
 class _Lease:
     seconds: float
     granted: asyncio.Event = field(default_factory=asyncio.Event)
-    # Why the container has no keeper.
+    # Why the container has no watchdog.
     fault: str = ""
 
 
 class Leases:
     """`run` it while the node is in a cluster."""
 
-    def __init__(self, keepers: Callable[[], Keepers]) -> None:
-        self._keepers = keepers
+    def __init__(self, watchdogs: Callable[[], Watchdogs]) -> None:
+        self._watchdogs = watchdogs
         self._leases: dict[str, _Lease] = {}
         self._news = asyncio.Event()
 
@@ -59,7 +59,7 @@ class Leases:
         self._news.set()
 
     async def acquire(self, task_id: str, seconds: float) -> None:
-        """`hold` it, and wait until it is granted and its created container has a keeper. Raises ContainerError."""
+        """`hold` it, and wait until it is granted and its created container has a watchdog. Raises ContainerError."""
         self.hold(task_id, seconds)
         lease = self._leases[task_id]
         await lease.granted.wait()
@@ -72,7 +72,7 @@ class Leases:
 
     def has_run_out(self, task_id: str) -> bool:
         """Whether its container was killed for that reason, if it has ended."""
-        return self._keepers().leased_until(task_id) <= self._keepers().now()
+        return self._watchdogs().leased_until(task_id) <= self._watchdogs().now()
 
     async def run(self, ask: Ask) -> None:
         """Runs until cancelled."""
@@ -85,12 +85,12 @@ class Leases:
 
     async def _renew(self, ask: Ask) -> float:
         """Returns the seconds until the next request."""
-        asked, keepers = dict(self._leases), self._keepers()
+        asked, watchdogs = dict(self._leases), self._watchdogs()
         shortest = min(lease.seconds for lease in asked.values())
-        asked_at = keepers.now()
+        asked_at = watchdogs.now()
         try:
             # A manager that is gone refuses nothing: there has to be time to try the others.
-            granted = set(await ask(list(asked), min(shortest / 5, _LONGEST_PERIOD)))
+            granted = set(await ask(list(asked), min(shortest / 5, _MAX_PERIOD)))
         except FlotaError as error:
             _log.debug("renewing leases failed", reason=str(error))
             return _RETRY
@@ -98,14 +98,14 @@ class Leases:
             if task_id in granted and self._leases.get(task_id) is lease:
                 await self._extend(task_id, lease, asked_at)
         is_awaited = any(not lease.granted.is_set() for lease in self._leases.values())
-        return _RETRY if is_awaited else min(shortest / _RENEWALS, _LONGEST_PERIOD)
+        return _RETRY if is_awaited else min(shortest / _RENEWALS, _MAX_PERIOD)
 
     async def _extend(self, task_id: str, lease: _Lease, asked_at: float) -> None:
-        keepers, until = self._keepers(), asked_at + lease.seconds
-        if until <= keepers.now():
+        watchdogs, until = self._watchdogs(), asked_at + lease.seconds
+        if until <= watchdogs.now():
             return
         try:
-            await keepers.lease(task_id, until)
+            await watchdogs.lease(task_id, until)
         except ContainerError as error:
             lease.fault = str(error)
             _log.warning("cannot extend a task's lease", task=task_id, reason=str(error))

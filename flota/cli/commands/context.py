@@ -113,13 +113,13 @@ async def _swarm_of(new: Context) -> str:
     from flota.v1.types_pb2 import NodeRole
 
     swarms: dict[str, str] = {}
-    silent: list[str] = []
+    unreachable: list[str] = []
     for host in new.hosts:
         try:
             async with connect(host) as session:
                 info = await session.info()
         except Unavailable as error:
-            silent.append(str(error))
+            unreachable.append(str(error))
             continue
         if new.hosts[1:] and (not info.cluster_id or info.role != NodeRole.NODE_ROLE_MANAGER):
             raise CommandFailed(f"{host} is not a manager of a swarm")
@@ -127,8 +127,8 @@ async def _swarm_of(new: Context) -> str:
     if len(swarms) > 1:
         raise CommandFailed(f"{' and '.join(swarms.values())} are of different swarms: add a context for each")
     if not swarms:
-        fail_with(silent)
-    for line in silent:
+        fail_with(unreachable)
+    for line in unreachable:
         warn(line)
     return next(iter(swarms))
 

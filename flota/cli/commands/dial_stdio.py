@@ -20,12 +20,12 @@ _CHUNK = 1 << 18
 # The number of InfoResponse.cluster_id. Importing the messages would slow every command over SSH.
 _CLUSTER_ID = 3
 # Seconds for the daemon's answer.
-_PATIENCE = 20.0
+_TIMEOUT = 20.0
 # Seconds for an answer through the leader.
 _ELECTION = 3.0
 # Seconds of silence after which a process counts as hanging: as for a user's connection over TLS.
 _HANGING = 15.0
-_SILENT = "its daemon does not answer"
+_UNREACHABLE = "its daemon does not answer"
 
 
 @click.command("dial-stdio", cls=Command, hidden=True)
@@ -34,12 +34,12 @@ _SILENT = "its daemon does not answer"
 def dial_stdio(ctx: click.Context, manager: bool) -> None:
     """Join standard input and output to the socket of this machine's daemon, whichever context is in use."""
     path = socket_path(ctx.find_root().obj.host or os.environ.get("FLOTA_HOST") or DEFAULT_HOST)
-    with _connected(path, _SILENT) as daemon:
+    with _connected(path, _UNREACHABLE) as daemon:
         stopped = threading.Event()
         if manager:
             # The client has other managers to go to.
             managers_path = os.path.join(os.path.dirname(path), "manager.sock")
-            for watched in (_connected(managers_path, "it is not a running manager"), _connected(path, _SILENT)):
+            for watched in (_connected(managers_path, "it is not a running manager"), _connected(path, _UNREACHABLE)):
                 threading.Thread(target=_watch, args=(watched, daemon, stopped), daemon=True).start()
         greeting = GREETING + _swarm_of(path) + (WITHOUT_LEADER if manager and not _has_leader(path) else b"")
         with suppress(ConnectionError), open(1, "wb", closefd=False) as output:
@@ -70,8 +70,8 @@ def _receive(daemon: socket.socket) -> bytes:
 
 
 def _swarm_of(path: str) -> bytes:
-    if (info := direct.read(path, "/flota.v1.Local/Info", b"", _PATIENCE)) is None:
-        raise CommandFailed(f"{_SILENT} ({path})")
+    if (info := direct.read(path, "/flota.v1.Local/Info", b"", _TIMEOUT)) is None:
+        raise CommandFailed(f"{_UNREACHABLE} ({path})")
     return b"".join(values_of(info, _CLUSTER_ID))
 
 

@@ -1,4 +1,4 @@
-"""`flota notify`: where the swarm reports trouble."""
+"""`flota notify`: where the swarm reports problem."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ _LAZY = {
     "rm": Lazy("flota.cli.commands.notify", "rm", "Remove notifiers"),
 }
 # More than the managers accept.
-_MOST_READ = 1 << 16
+_MAX_READ = 1 << 16
 
 
 @click.group(cls=Group, lazy=_LAZY)
 def notify() -> None:
-    """Send notifications of trouble to chat, mail or a webhook."""
+    """Send notifications of problem to chat, mail or a webhook."""
 
 
 @click.command(
@@ -52,13 +52,13 @@ def notify() -> None:
 @click.argument("url")
 @talks
 async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> None:
-    """Report trouble to URL, once when it begins and once when it is over. - reads the URL from standard input.
+    """Report problem to URL, once when it begins and once when it is over. - reads the URL from standard input.
 
     URL has one of the forms of Apprise. It is stored as a secret, and never shown.
     """
     from flota.v1.notifications_pb2 import CreateNotifierRequest
 
-    url = (sys.stdin.buffer.read(_MOST_READ).decode(errors="replace") if url == "-" else url).strip()
+    url = (sys.stdin.buffer.read(_MAX_READ).decode(errors="replace") if url == "-" else url).strip()
     topics = [topic.strip() for given in on for topic in given.split(",")]
     made = await session.control.CreateNotifier(CreateNotifierRequest(name=name, url=url, topics=topics))
     click.echo(made.notifier.name)

@@ -27,7 +27,7 @@ async def ls(session: Session, form: str | None, quiet: bool) -> None:
             click.echo(place)
         return
     print_rows(_COLUMNS, rows, form, more_headers={"Router": "ROUTER", "Rule": "RULE"})
-    for service, line in routes.troubles(listing):
+    for service, line in routes.problems(listing):
         click.echo(f"{service}: {line}", err=True)
 
 

@@ -16,7 +16,7 @@ from flota.client.services import revisions_of
 if TYPE_CHECKING:
     from flota.stacks.plan import Change
 
-_MOST_KEYS = 3
+_MAX_KEYS = 3
 
 
 @click.command(cls=Command, examples=["flota service history web", "flota service history --format json web"])
@@ -56,8 +56,8 @@ async def history(session: Session, service: str, form: str | None) -> None:
 
 def _in_short(changes: tuple[Change, ...]) -> str:
     keys = [change.key for change in changes]
-    more = len(keys) - _MOST_KEYS
-    return ", ".join(keys[:_MOST_KEYS]) + (f" and {more} more" if more > 0 else "")
+    more = len(keys) - _MAX_KEYS
+    return ", ".join(keys[:_MAX_KEYS]) + (f" and {more} more" if more > 0 else "")
 
 
 @click.command(cls=Command, examples=["flota service diff web", "flota service diff web 3 5"])

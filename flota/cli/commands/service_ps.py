@@ -63,18 +63,18 @@ async def ps(
         by_service = {service.id: [task for task in answer.tasks if task.service_id == service.id] for service in found}
         lost = {task.id for service in found for task in given_up(service, by_service[service.id])}
         print_tasks(tasks, names, form, quiet, no_trunc, no_resolve, why, lost)
-        for host, trouble in sorted({each for service in found for each in service.certificate_troubles.items()}):
-            click.echo(f"no certificate for {host}: {trouble}", err=True)
+        for host, problem in sorted({each for service in found for each in service.certificate_troubles.items()}):
+            click.echo(f"no certificate for {host}: {problem}", err=True)
         for warning in (line for service in found for line in only_copy_warnings(service)):
             click.echo(warning, err=True)
         if routed := {service.spec.annotations.name for service in found if service.spec.routes}:
             from flota.cli.output import routes
 
-            for name, line in routes.troubles(await routes.listing_if_known(session, nodes.nodes)):
+            for name, line in routes.problems(await routes.listing_if_known(session, nodes.nodes)):
                 if name in routed and line.startswith("route "):
                     click.echo(f"{name}: {line}", err=True)
-        silent = {id: port for node in nodes.nodes for id, port in node.description.silent_ports.items()}
+        unreachable = {id: port for node in nodes.nodes for id, port in node.description.silent_ports.items()}
         for task in tasks:
-            if task.id in silent:
-                click.echo(f"{display_name(task)}: {nothing_listens(silent[task.id])}", err=True)
+            if task.id in unreachable:
+                click.echo(f"{display_name(task)}: {nothing_listens(unreachable[task.id])}", err=True)
     fail_with(failures)

@@ -48,7 +48,7 @@ async def follow(
     Run it again to change how; flags that you leave out return to their defaults.
     """
     from flota.cli.service.scalars import read_flag
-    from flota.client.stacks.git_sync import until_looked
+    from flota.client.stacks.git_sync import until_polled
     from flota.specs.dashboard import host_of
     from flota.specs.syntax.units import duration_message, parse_duration
     from flota.v1.control_pb2 import GetClusterRequest
@@ -63,7 +63,7 @@ async def follow(
     if spec.webhook_secret and (host := host_of((await session.control.GetCluster(GetClusterRequest())).cluster)):
         click.echo(f"Its webhook is https://{host}/hooks/stacks/{name}")
     if not detach:
-        await until_looked(session, answer.stack, click.echo)
+        await until_polled(session, answer.stack, click.echo)
 
 
 @click.command(cls=Command, examples=["flota stack sync shop"])
@@ -72,12 +72,12 @@ async def follow(
 @talks
 async def sync(session: Session, name: str, detach: bool) -> None:
     """Deploy the newest commit of the branch that STACK follows now, also if it has failed or was changed by hand."""
-    from flota.client.stacks.git_sync import until_looked
+    from flota.client.stacks.git_sync import until_polled
     from flota.v1.following_pb2 import SyncStackRequest
 
     answer = await session.control.SyncStack(SyncStackRequest(name=name))
     if not detach:
-        await until_looked(session, answer.stack, click.echo)
+        await until_polled(session, answer.stack, click.echo)
 
 
 @click.command(cls=Command, examples=["flota stack unfollow shop"])

@@ -11,7 +11,7 @@ from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
 # Lines of each list: together they fit one screen.
-_MOST_STACKS, _MOST_PROBLEMS = 8, 10
+_MAX_STACKS, _MAX_PROBLEMS = 8, 10
 
 
 @click.command(cls=Command, examples=["flota status", "flota status --format json | jq .Attention"])
@@ -47,12 +47,12 @@ def _lines(shape: dict[str, Any], everything: bool) -> list[str]:
     lines = align(summary).splitlines()
     stacks, problems = shape["Stacks"], shape["Attention"]
     if stacks:
-        shown = stacks if everything else stacks[:_MOST_STACKS]
+        shown = stacks if everything else stacks[:_MAX_STACKS]
         rows = [[one["Name"] or "(none)", str(one["Services"]), f"{one['Running']}/{one['Desired']}"] for one in shown]
         lines += ["", *align([["STACK", "SERVICES", "TASKS"], *rows]).splitlines(), *_more(stacks, shown)]
     if not problems:
         return [*lines, "", f"{painted('✓', 'green')} Nothing needs attention."]
-    shown = problems if everything else problems[:_MOST_PROBLEMS]
+    shown = problems if everything else problems[:_MAX_PROBLEMS]
     lines += ["", "Needs attention:"]
     lines += [f"{painted('!', 'yellow')} {one['What']}  → {one['Advice']}" for one in shown]
     return [*lines, *_more(problems, shown)]

@@ -16,7 +16,7 @@ from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
 if TYPE_CHECKING:
-    from flota.cli.upgrade.plan import Picture
+    from flota.cli.upgrade.plan import Snapshot
     from flota.v1.upgrades_pb2 import NodeRelease, Package
 
 _BACKUPS = Path("/var/backups/flota")
@@ -68,7 +68,7 @@ def _seconds(ctx: click.Context, param: click.Parameter, text: str) -> float:
 )
 @click.option(
     "--timeout",
-    "patience",
+    "timeout_seconds",
     default="10m",
     show_default=True,
     metavar="DURATION",
@@ -83,7 +83,7 @@ async def upgrade(
     version: str,
     files: tuple[Path, ...],
     backup: Path | None,
-    patience: float,
+    timeout_seconds: float,
     form: str | None,
 ) -> None:
     """Upgrade flota on all nodes, one after the other: workers, then managers, the leader last.
@@ -112,14 +112,14 @@ async def upgrade(
     given = read_files(files)
     packages = [file.package for file in given.values()]
     swarm = RealSwarm(session)
-    picture = await swarm.survey(offers=not packages)
-    target = packages[0].version if packages else version or _offered(picture)
-    nodes = in_order(picture.nodes)
-    hindrances = {node.id: hindrance(node, picture.releases.get(node.id), target, packages) for node in nodes}
-    due = [node for node in nodes if not hindrances[node.id] and not is_done(picture.releases[node.id], target)]
-    _refuse_other_builds(picture, packages)
+    snapshot = await swarm.survey(offers=not packages)
+    target = packages[0].version if packages else version or _offered(snapshot)
+    nodes = in_order(snapshot.nodes)
+    hindrances = {node.id: hindrance(node, snapshot.releases.get(node.id), target, packages) for node in nodes}
+    due = [node for node in nodes if not hindrances[node.id] and not is_done(snapshot.releases[node.id], target)]
+    _refuse_other_builds(snapshot, packages)
     if check:
-        _print_check(picture, [node.id for node in due], hindrances, target, form)
+        _print_check(snapshot, [node.id for node in due], hindrances, target, form)
         return
     if not target:
         raise CommandFailed("no node's package sources offer flota (details: flota upgrade --check)")
@@ -130,12 +130,12 @@ async def upgrade(
         file = backup or _new_backup(target)
         await save(session, file)
         if given:
-            await distribute(session, given, due, picture.releases)
-        former = {node.id: picture.releases[node.id].running for node in due}
+            await distribute(session, given, due, snapshot.releases)
+        former = {node.id: snapshot.releases[node.id].running for node in due}
         try:
-            await carry_out(Plan(target, former, patience), swarm)
+            await carry_out(Plan(target, former, timeout_seconds), swarm)
         except Stopped as stop:
-            release = picture.releases.get(stop.node.id, NodeRelease())
+            release = snapshot.releases.get(stop.node.id, NodeRelease())
             from_file = bool(given) or any(kept.version == target for kept in release.packages)
             again = f"flota upgrade --to {target}" if given or version else "flota upgrade"
             click.echo(_way_back(name_of(stop.node), release, from_file, again, file), err=True)
@@ -148,24 +148,24 @@ async def upgrade(
     click.echo(f"All {len(nodes)} nodes run flota {target}.")
 
 
-def _offered(picture: Picture) -> str:
+def _offered(snapshot: Snapshot) -> str:
     """The release in the nodes' package sources; empty when they have none. Raises CommandFailed."""
     from flota.cli.upgrade.plan import offered
 
-    versions = offered(picture.releases.values())
+    versions = offered(snapshot.releases.values())
     if len(versions) > 1:
         raise CommandFailed(f"nodes are offered several releases, {' and '.join(versions)}: choose one with --to")
     return versions[0] if versions else ""
 
 
-def _refuse_other_builds(picture: Picture, packages: Sequence[Package]) -> None:
+def _refuse_other_builds(snapshot: Snapshot, packages: Sequence[Package]) -> None:
     """Nodes are compared by version, so another build of the same version would silently stay uninstalled."""
     from flota.cli.upgrade.plan import name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 
     for given in packages:
-        for node in picture.nodes:
-            release = picture.releases.get(node.id, NodeRelease())
+        for node in snapshot.nodes:
+            release = snapshot.releases.get(node.id, NodeRelease())
             if (release.running, release.architecture) != (given.version, given.architecture):
                 continue
             kept = next((one for one in release.packages if one.version == given.version and not one.repacked), None)
@@ -179,15 +179,15 @@ def _refuse_other_builds(picture: Picture, packages: Sequence[Package]) -> None:
 
 
 def _print_check(
-    picture: Picture, due: Sequence[str], hindrances: Mapping[str, str], target: str, form: str | None
+    snapshot: Snapshot, due: Sequence[str], hindrances: Mapping[str, str], target: str, form: str | None
 ) -> None:
     from flota.cli.output.tables import Column, print_rows
     from flota.cli.upgrade.plan import in_order, is_manager, name_of
     from flota.v1.upgrades_pb2 import NodeRelease
 
     rows = []
-    for node in in_order(picture.nodes):
-        release = picture.releases.get(node.id, NodeRelease())
+    for node in in_order(snapshot.nodes):
+        release = snapshot.releases.get(node.id, NodeRelease())
         what = hindrances[node.id] or (f"gets {target}" if node.id in due else "nothing to do")
         if release.unfinished:
             what += f" ({release.unfinished})"

@@ -32,7 +32,7 @@ _ASKED = ("Mountpoint", "Links")
 _MORE = {"Labels": "LABELS", "Mountpoint": "MOUNTPOINT", "Scope": "SCOPE", "Size": "SIZE", "Links": "LINKS"}
 _MORE |= {"Home": "HOME", "Copies": "COPIES"}
 # Seconds for the managers, where a command also works without them.
-_LOCAL_PATIENCE = 2.0
+_LOCAL_TIMEOUT = 2.0
 
 
 @click.command(
@@ -79,7 +79,7 @@ async def ls(session: Session, here: bool, node: str, filters: tuple[str, ...], 
         for name in dict.fromkeys(one.volume.name for one in found):
             click.echo(name)
         return
-    homes = await volume_homes.homes(session, limit=_LOCAL_PATIENCE if here else None)
+    homes = await volume_homes.homes(session, limit=_LOCAL_TIMEOUT if here else None)
     rows = [{**_row(one), **homes.columns(one.volume.name, one.node)} for one in found]
     columns = (*_COLUMNS, *_OF_HOMES) if any(row["Home"] for row in rows) else _COLUMNS
     print_rows(columns, rows, form, more_headers=_MORE, labels=[one.volume.labels for one in found])
@@ -144,7 +144,7 @@ async def inspect(session: Session, names: tuple[str, ...], form: str | None, no
                 raise
             return await _find(session, f"{name}.copy", "")
 
-    homes = await volume_homes.homes(session, *names, limit=_LOCAL_PATIENCE)
+    homes = await volume_homes.homes(session, *names, limit=_LOCAL_TIMEOUT)
     await inspect_each(session, names, find, lambda one: _shape(one) | homes.shape(one.volume.name, one.node), form)
 
 

@@ -33,14 +33,14 @@ def left_behind(nodes: Sequence[Node]) -> Iterator[Finding]:
     ready = [one for one in nodes if one.status.state == NodeState.NODE_STATE_READY]
     managers = [one for one in ready if one.role == NodeRole.NODE_ROLE_MANAGER]
     moved_at = min((one.description.moved_at for one in managers), default=0)
-    silent = [
+    unreachable = [
         one
         for one in nodes
         if one.status.state == NodeState.NODE_STATE_UNKNOWN or one.status.HasField("silent_since")
         if abs(one.status.since.seconds - moved_at) < _FOUND_DOWN
     ]
-    if moved_at and silent:
-        names = ", ".join(sorted(one.description.hostname or one.id for one in silent))
+    if moved_at and unreachable:
+        names = ", ".join(sorted(one.description.hostname or one.id for one in unreachable))
         yield failure(
             "address",
             f"the managers have new addresses; not back since: {names}",
@@ -72,10 +72,10 @@ def moved_without_word(nodes: Iterable[Node], reports: Iterable[NetworkReport]) 
     from flota.v1.node_addresses import node_address
 
     ways = [way for report in reports for way in report.ways]
-    silent = {way.node_id for way in ways} - {way.node_id for way in ways if way.round_trip_seconds}
+    unreachable = {way.node_id for way in ways} - {way.node_id for way in ways if way.round_trip_seconds}
     for node in nodes:
         told, seen = node_address(node.description.data_path_address), node_address(node.status.address)
-        if node.id in silent and not node.description.HasField("reach") and told and seen and told != seen:
+        if node.id in unreachable and not node.description.HasField("reach") and told and seen and told != seen:
             yield failure(
                 "address",
                 f"{node.description.hostname or node.id} advertises {told}, which does not answer, and the managers "

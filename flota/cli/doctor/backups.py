@@ -29,14 +29,14 @@ async def backup_findings(session: Session) -> list[Finding]:
 
 def findings(statuses: Sequence[BackupStatus]) -> Iterator[Finding]:
     """Backups that have failed or are overdue."""
-    from flota.specs.volumes.backup_status import subject, trouble
+    from flota.specs.volumes.backup_status import problem, subject
 
     for status in statuses:
-        if why := trouble(status):
+        if why := problem(status):
             group = "flota volume backup" if status.volume else "flota backup"
             yield failure(_TOPIC, why, f"try it now: {group} create --to {status.target} {status.volume}".rstrip())
         elif status.warning:
             yield warning(_TOPIC, f"{subject(status)}: {status.warning}", "flota volume backup ls shows all")
-    if statuses and not any(map(trouble, statuses)):
+    if statuses and not any(map(problem, statuses)):
         made = sum(status.HasField("last") for status in statuses)
         yield ok(_TOPIC, f"{made} of {len(statuses)} have been made; none has failed or is overdue")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from flota.v1.objects_pb2 import Node
 
 # A manager that is behind is watched for three seconds.
-_LOOKS = 10
+_MAX_POLLS = 10
 _PAUSE = 0.3
 
 
@@ -22,21 +22,21 @@ async def stuck_managers(session: Session, nodes: Sequence[Node]) -> list[Findin
     """Managers that answer and do not catch up. Raises gRPC's error."""
     from flota.v1.control_pb2 import ListNodesRequest
 
-    looks = [nodes]
-    while len(looks) <= _LOOKS and any(stuck(looks)):
+    polls = [nodes]
+    while len(polls) <= _MAX_POLLS and any(stuck(polls)):
         await asyncio.sleep(_PAUSE)
-        looks.append((await session.control.ListNodes(ListNodesRequest())).nodes)
-    return list(stuck(looks))
+        polls.append((await session.control.ListNodes(ListNodesRequest())).nodes)
+    return list(stuck(polls))
 
 
-def stuck(looks: Sequence[Sequence[Node]]) -> Iterator[Finding]:
+def stuck(polls: Sequence[Sequence[Node]]) -> Iterator[Finding]:
     """Those that were behind in all of these listings, and never less than before."""
     from flota.v1.objects_pb2 import ManagerStatus
 
-    for node in looks[-1]:
+    for node in polls[-1]:
         if node.manager_status.reachability != ManagerStatus.REACHABILITY_REACHABLE:
             continue
-        behind = [next((one.manager_status.behind for one in look if one.id == node.id), 0) for look in looks]
+        behind = [next((one.manager_status.behind for one in poll if one.id == node.id), 0) for poll in polls]
         if behind[0] and all(earlier <= later for earlier, later in pairwise(behind)):
             name = node.description.hostname or node.id
             yield failure(

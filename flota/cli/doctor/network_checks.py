@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 _AREA = "networks"
 # What is found of tasks may be out of date for a moment, while one comes or goes: check up to so many times.
-_TRIES = 3
+_ATTEMPTS = 3
 _PAUSE = 0.5
 # Seconds for a worker to list what it has.
 _LIST_LIMIT = 15.0
@@ -45,7 +45,7 @@ async def of_all_nodes(session: Session) -> list[Finding]:
 
 async def _confirmed(check: Callable[[Session], Awaitable[_Checked]], session: Session) -> list[Finding]:
     """Faults of tasks count if they last, or if a fault between nodes explains them."""
-    for _ in range(_TRIES - 1):
+    for _ in range(_ATTEMPTS - 1):
         found = await check(session)
         is_explained = any(one.verdict == "failure" for one in found.of_nodes)
         if is_explained or all(one.verdict == "ok" for one in found.of_tasks):
@@ -95,7 +95,7 @@ async def _from_the_store(session: Session) -> list[Finding]:
 
 
 async def local_networks(session: Session) -> list[Finding]:
-    """What is wrong with the networks of this node alone, in a swarm or not; a failure if its worker is silent."""
+    """What is wrong with the networks of this node alone, in a swarm or not; a failure if its worker is unreachable."""
     try:
         status = await session.agent.Status(AgentStatusRequest(with_address_ranges=True), timeout=_LIST_LIMIT)
         bridges = await session.containers.ListBridges(ListBridgesRequest(), timeout=_LIST_LIMIT)
@@ -113,22 +113,22 @@ async def _of_this_node(session: Session) -> _Checked:
     answer = await session.agent.CheckNode(CheckNodeRequest())
     names = network.Names(nodes=dict(answer.hostnames), networks={}, addresses={})
     found = [subnets.collision(one.cause, f"on a manager: {one.remedy}", one.is_movable) for one in answer.collisions]
-    looked = [report for report in answer.reports if not report.error]
+    polled = [report for report in answer.reports if not report.error]
     of_nodes = [
         *(found or [ok(subnets.AREA, "no network collides with this node's addresses or routes")]),
         *network.unchecked_nodes((), answer.reports, names),
         *(failure("tunnels", one.cause, one.remedy) for one in answer.cuts),
-        *_between_nodes(looked, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),
+        *_between_nodes(polled, names, answer.has_encrypted_networks, is_cut=bool(answer.cuts)),
     ]
-    return _Checked(of_nodes, list(trials.ports(looked, names)))
+    return _Checked(of_nodes, list(trials.ports(polled, names)))
 
 
 def _between_nodes(
-    looked: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool
+    polled: Sequence[NetworkReport], names: network.Names, encrypts: bool, is_cut: bool
 ) -> list[Finding]:
     return [
-        *network.ways(trials.without_filtered_pings(looked), names),
-        *trials.trials(looked, names, encrypts, is_cut),
+        *network.ways(trials.without_filtered_pings(polled), names),
+        *trials.trials(polled, names, encrypts, is_cut),
     ]
 
 
@@ -148,27 +148,27 @@ async def _check_all(session: Session) -> _Checked:
         },
     )
     reports.sort(key=lambda report: names.node(report.node_id))
-    looked = [report for report in reports if not report.error]
-    ranges = {report.node_id: report.address_ranges for report in looked}
+    polled = [report for report in reports if not report.error]
+    ranges = {report.node_id: report.address_ranges for report in polled}
     for node in nodes:
         node.description.address_ranges.extend(ranges.get(node.id, ()))
     encrypts = any(is_encrypted(one.spec) for one in networks.networks)
     found = [
         *subnets.subnets(cluster, networks.networks, nodes, tasks),
         *network.unchecked_nodes(nodes, reports, names),
-        *moved_without_word(nodes, looked),
-        *_between_nodes(looked, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),
+        *moved_without_word(nodes, polled),
+        *_between_nodes(polled, names, encrypts, is_cut=any(cuts(nodes, cluster.spec.node_tunnels))),
         *network.encryption(nodes, encrypts, names),
-        *(network.tunnels(looked, names) if encrypts else ()),
+        *(network.tunnels(polled, names) if encrypts else ()),
         *node_tunnels(nodes, cluster.spec.node_tunnels),
         *network.addresses(networks.use, names),
-        *network.clocks(looked, names),
+        *network.clocks(polled, names),
     ]
     if len(nodes) == 1:
         found.insert(0, ok("ways", "this is the only node"))
     of_tasks = [
-        *trials.ports(looked, names),
-        *network.paths(looked, names),
-        *network.names_right(looked, network.in_service(tasks, nodes), names),
+        *trials.ports(polled, names),
+        *network.paths(polled, names),
+        *network.names_right(polled, network.in_service(tasks, nodes), names),
     ]
     return _Checked(found, of_tasks)

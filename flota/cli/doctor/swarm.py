@@ -169,10 +169,10 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
 
     reachable = ManagerStatus.REACHABILITY_REACHABLE
     away = [each for each in nodes if each.status.state != NodeState.NODE_STATE_READY]
-    if silent := sorted(each.description.hostname or each.id for each in away if _is_lost(each)):
+    if unreachable := sorted(each.description.hostname or each.id for each in away if _is_lost(each)):
         yield failure(
             "nodes",
-            f"no longer heard by the managers: {', '.join(silent)}",
+            f"no longer heard by the managers: {', '.join(unreachable)}",
             "run flota doctor there; if the managers have new addresses: flota swarm join NEW_ADDRESS there; "
             "if it is gone: flota node rm",
         )
@@ -182,9 +182,9 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
         yield ok("nodes", f"{len(nodes)} ready")
     managers = [each for each in nodes if each.role == NodeRole.NODE_ROLE_MANAGER]
     for each in managers:
-        if trouble := each.manager_status.trouble:
+        if problem := each.manager_status.trouble:
             name = each.description.hostname or each.id
-            yield failure("managers", f"{name} takes no part, its disk refuses: {trouble}", "free or replace that disk")
+            yield failure("managers", f"{name} takes no part, its disk refuses: {problem}", "free or replace that disk")
         elif each.manager_status.reachability != reachable and each not in away:
             name = each.description.hostname or each.id
             advice = "run flota doctor there; is 2377/tcp open between the managers?"
@@ -209,11 +209,11 @@ def nodes_found(nodes: list[Node]) -> Iterator[Finding]:
 
 
 def _is_lost(node: Node) -> bool:
-    """Whether it fell silent: it has neither left, nor is it drained for maintenance."""
+    """Whether it became unreachable: it has neither left, nor is it drained for maintenance."""
     from flota.v1.types_pb2 import NodeAvailability, NodeState
 
-    is_silent = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
-    return is_silent and node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN
+    is_unreachable = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
+    return is_unreachable and node.spec.availability != NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
 def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[Finding]:
@@ -229,15 +229,15 @@ def front_door(nodes: Iterable[Node], services: Iterable[Service]) -> Iterator[F
         yield failure("front door", "no node fulfils its constraints", "flota swarm update --front-door-constraint …")
         return
     up = [each for each in nodes if each.status.state == NodeState.NODE_STATE_READY]
-    silent = [each for each in up if each.description.door_trouble]
-    for each in silent:
-        trouble, _, cure = each.description.door_trouble.partition(": ")
+    unreachable = [each for each in up if each.description.door_trouble]
+    for each in unreachable:
+        problem, _, cure = each.description.door_trouble.partition(": ")
         name = each.description.hostname or each.id
-        yield failure("front door", f"{name} answers no routes: {trouble}", cure or "journalctl -u flota says more")
-    troubles = {each for service in services for each in service.certificate_troubles.items()}
-    for host, why in sorted(troubles):
+        yield failure("front door", f"{name} answers no routes: {problem}", cure or "journalctl -u flota says more")
+    problems = {each for service in services for each in service.certificate_troubles.items()}
+    for host, why in sorted(problems):
         yield warning("front door", f"no certificate for {host}: {why}", "it is retried, less and less often")
-    if not silent:
+    if not unreachable:
         yield ok("front door", f"answers on {len(up)} of {len(nodes)} nodes, routes: {routes}")
 
 
@@ -261,7 +261,7 @@ async def route_findings(session: Session, stored: Cluster, nodes: list[Node]) -
     from flota.cli.output import routes
 
     listing = await routes.listing_if_known(session, nodes)
-    lines = [f"{service}: {line}" for service, line in routes.troubles(listing)]
+    lines = [f"{service}: {line}" for service, line in routes.problems(listing)]
     lines += [f"{what} is left out: {why}" for what, why in listing.faults.items() if what.startswith("certificate ")]
     found = [warning("front door", line, "`flota route ls` shows all routes") for line in lines]
     return [*found, *dashboard_route(stored, nodes, listing.answer), *expiry(listing.answer.certificates, time.time())]
@@ -272,10 +272,10 @@ def silent_ports(nodes: Iterable[Node], tasks: Iterable[Task]) -> Iterator[Findi
     from flota.cli.output.tasks import nothing_listens
     from flota.client.summaries import display_name
 
-    silent = {id: port for node in nodes for id, port in node.description.silent_ports.items()}
+    unreachable = {id: port for node in nodes for id, port in node.description.silent_ports.items()}
     for task in tasks:
-        if task.id in silent:
-            said, _, cure = nothing_listens(silent[task.id]).partition(": ")
+        if task.id in unreachable:
+            said, _, cure = nothing_listens(unreachable[task.id]).partition(": ")
             yield warning("front door", f"{display_name(task)}: {said}", cure)
 
 

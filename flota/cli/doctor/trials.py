@@ -11,7 +11,7 @@ from flota.v1.front_door import THE_DOOR
 from flota.v1.node_reach import TUNNEL_PORT, is_tunnel_address
 
 _PORTS = "published ports"
-_MOST_NAMED = 10
+_MAX_NAMED = 10
 _BY_HAND = "try them with a client of your own"
 _NAT = "behind NAT a node must advertise its public address (--advertise-addr)"
 
@@ -109,5 +109,5 @@ def ports(reports: Iterable[NetworkReport], names: Names) -> Iterator[Finding]:
 
 
 def _some(words: Sequence[str]) -> str:
-    more = len(words) - _MOST_NAMED
-    return ", ".join(words[:_MOST_NAMED]) + (f" and {more} more" if more > 0 else "")
+    more = len(words) - _MAX_NAMED
+    return ", ".join(words[:_MAX_NAMED]) + (f" and {more} more" if more > 0 else "")

@@ -16,7 +16,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.task_states import short_name, slot_name
 from flota.v1.types_pb2 import Decision, TaskState, UpdateStatus
 
-_MOST_NODES = 50
+_MAX_NODES = 50
 
 
 def explanation(
@@ -84,12 +84,12 @@ def _decisions(decisions: Iterable[Decision]) -> list[str]:
 
 def _verdicts(verdicts: Sequence[NodeVerdict], left_out: int) -> list[str]:
     rows = [["  NODE", "TASKS", "VERDICT"]]
-    for verdict in verdicts[:_MOST_NODES]:
+    for verdict in verdicts[:_MAX_NODES]:
         says = "; ".join(f"{each.filter}: {each.reason}" for each in verdict.refusals) or "fits"
         counts = f"{verdict.tasks_of_service} of {verdict.tasks}"
         rows.append([f"  {verdict.hostname or verdict.node_id}", counts, says])
     lines = align(rows).splitlines()
-    more = len(verdicts) + left_out - _MOST_NODES
+    more = len(verdicts) + left_out - _MAX_NODES
     if more > 0:
         lines.append(f"  … and {more} more nodes, which refuse no less")
     return lines

@@ -70,8 +70,8 @@ def pretty_service(service: Service, networks: Mapping[str, str], updated: int =
         lines.title("Routes")
         for route in spec.routes:
             lines.field(title_of(route), f"port {route.port or 80}", 1)
-    for host, trouble in sorted(service.certificate_troubles.items()):
-        lines.field(f"No Certificate for {host}", trouble)
+    for host, problem in sorted(service.certificate_troubles.items()):
+        lines.field(f"No Certificate for {host}", problem)
     for image, node in sorted(service.only_copies.items()):
         lines.field("Only Copy", f"{image} on {node}")
     if spec.HasField("lost_after"):

@@ -65,7 +65,7 @@ def _faults(nodes: Iterable[Node]) -> dict[str, str]:
     return {what: why for node in nodes for what, why in node.description.door_faults.items()}
 
 
-def troubles(found: Listing) -> Iterator[tuple[str, str]]:
+def problems(found: Listing) -> Iterator[tuple[str, str]]:
     """Services' names, each with a line about a route that is closed or left out, or a label without effect."""
     for service in sorted(found.answer.services, key=lambda one: one.service_name):
         yield from ((service.service_name, line) for line in service.warnings)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from flota.cli.output.tables import Column, print_rows
 from flota.client.human import natural, short_id, short_image
 from flota.client.summaries import mode_words, ports_text
-from flota.specs.schedules import instant_text, last_result, result_text
+from flota.specs.schedules import last_result, result_text, scheduled_time_text
 from flota.specs.services.service_tasks import is_asleep, is_scheduled
 from flota.v1.control_pb2 import ServiceStatus
 from flota.v1.objects_pb2 import Service
@@ -45,7 +45,7 @@ def _runs(service: Service) -> dict[str, str]:
     status = service.schedule_status
     last = last_result(status)
     return {
-        "NextRun": instant_text(status.next_at) if status.HasField("next_at") else "",
+        "NextRun": scheduled_time_text(status.next_at) if status.HasField("next_at") else "",
         "LastResult": result_text(last) if last is not None else "",
     }
 

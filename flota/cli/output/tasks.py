@@ -30,7 +30,7 @@ COLUMNS = (
 )
 _WHY = Column("Why", "WHY")
 _EARLIER = " \\_ "
-_LONGEST_ERROR = 30
+_MAX_ERROR = 30
 
 
 def nothing_listens(port: int) -> str:
@@ -83,7 +83,7 @@ def print_tasks(
 
 def _row(task: Task, no_trunc: bool, given_up: bool) -> dict[str, str]:
     status = task.status
-    error = status.error if no_trunc else ellipsis(status.error, _LONGEST_ERROR)
+    error = status.error if no_trunc else ellipsis(status.error, _MAX_ERROR)
     moment = status.timestamp if status.HasField("timestamp") else task.meta.created_at
     note = " (not ready)" if status.unready else " (given up)" if given_up else ""
     return {

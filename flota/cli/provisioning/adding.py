@@ -81,10 +81,10 @@ async def add(session: Session | None, wanted: Wanted) -> None:
         first, folder = candidates[0], Path(stack.enter_context(tempfile.TemporaryDirectory()))
         managers = _managers(nodes)
 
-        async def look(candidate: _Candidate) -> None:
+        async def poll(candidate: _Candidate) -> None:
             candidate.facts = await gather_facts(candidate.machine, managers)
 
-        _refuse(await _each(candidates, look))
+        _refuse(await _each(candidates, poll))
         context = ""
         if session is None:
             first.is_manager = True
@@ -102,7 +102,7 @@ async def add(session: Session | None, wanted: Wanted) -> None:
                 _refuse([f"{first.machine.destination}: {text}" for text in found])
                 first.say("has begun a swarm already")
                 managers = _managers(nodes)
-                _refuse(await _each(candidates, look))
+                _refuse(await _each(candidates, poll))
         await _check(candidates, _Packages(wanted.files, session, nodes, folder), session, nodes, wanted)
 
         failures = await _each(candidates, _install)

@@ -46,9 +46,9 @@ class FollowOptions(NamedTuple):
         else:
             click.echo(shown)
             if service.schedule_status.HasField("next_at") and not (self.quiet or service.spec.stopped):
-                from flota.specs.schedules import instant_text
+                from flota.specs.schedules import scheduled_time_text
 
-                click.echo(f"Next run: {instant_text(service.schedule_status.next_at)}", err=True)
+                click.echo(f"Next run: {scheduled_time_text(service.schedule_status.next_at)}", err=True)
 
     async def wait(
         self,

@@ -26,7 +26,7 @@ from flota.v1.types_pb2 import (
 
 T = TypeVar("T")
 R = TypeVar("R")
-_LONGEST_DOMAIN = 254
+_MAX_DOMAIN = 254
 _FILE_KEYS = ("source", "target", "uid", "gid", "mode")
 _NETWORK_KEYS = ("name", "alias", "driver-opt", "ip", "ip6")
 
@@ -166,7 +166,7 @@ def address(text: str) -> str:
 def search_domain(text: str) -> str:
     """A domain name, or a dot for none."""
     domain = text.strip()
-    if domain != "." and not (is_domain(domain) and len(domain) <= _LONGEST_DOMAIN):
+    if domain != "." and not (is_domain(domain) and len(domain) <= _MAX_DOMAIN):
         raise BadValue(text, "a domain name is needed, such as example.com, or . for none")
     return domain
 

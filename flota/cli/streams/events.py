@@ -148,7 +148,7 @@ async def _follow(session: Session, request: EventsRequest, printer: EventPrinte
                 request.since.FromSeconds(max(0, event.at.seconds - _OVERLAP_SECONDS))
             return True
         finally:
-            # Not from now: a silent manager is noticed only after some seconds.
+            # Not from now: an unreachable manager is noticed only after some seconds.
             if not request.HasField("since"):
                 request.since.FromNanoseconds(began)
 

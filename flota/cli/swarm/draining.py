@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
     from flota.v1.objects_pb2 import Node, Task
 
-# Seconds between looks at the moves of volumes.
+# Seconds between checks of the moves of volumes.
 _POLL = 0.5
 
 

@@ -23,7 +23,7 @@ SETTLED_SECONDS = 3.0
 
 
 @dataclass(frozen=True)
-class Picture:
+class Snapshot:
     """A snapshot of the swarm."""
 
     nodes: Sequence[Node] = ()
@@ -143,21 +143,23 @@ class Plan:
         """The node could not be reached; the request is repeated."""
         self._refusal = why
 
-    def step(self, picture: Picture, now: float) -> Step:
+    def step(self, snapshot: Snapshot, now: float) -> Step:
         """Decide the next step."""
-        nodes = {node.id: node for node in picture.nodes}
-        if not picture.trouble:
+        nodes = {node.id: node for node in snapshot.nodes}
+        if not snapshot.trouble:
             self._choose(nodes, now)
             if not self.current:
                 return Step(Do.DONE)
         self._node = node = nodes.get(self.current, self._node)
-        release = picture.releases.get(self.current)
+        release = snapshot.releases.get(self.current)
         if not self._begun and self._is_under_way(release):
             # The answer to the request was lost, or another client started the upgrade.
             self.begun(now)
         if self._begun and (failure := self._failure(release)):
             return Step(Do.STOP, node, failure)
-        why = picture.trouble or (self._missing(node, release, picture) if self._begun else self._obstacle(node, nodes))
+        why = snapshot.trouble or (
+            self._missing(node, release, snapshot) if self._begun else self._obstacle(node, nodes)
+        )
         if why:
             self._whole_since = None
         elif self._begun:
@@ -166,7 +168,7 @@ class Plan:
             return Step(Do.STOP, node, f"{why or self._refusal} (for {now - self._since:.0f} s)")
         if why:
             return Step(Do.WAIT, node, why)
-        self._before = picture.services
+        self._before = snapshot.services
         return Step(Do.BEGIN, node)
 
     def _choose(self, nodes: Mapping[str, Node], now: float) -> None:
@@ -219,13 +221,13 @@ class Plan:
             return ""
         return f"only {there} of the other {len(others)} managers are whole, and {needed} are needed to decide anything"
 
-    def _missing(self, node: Node, release: NodeRelease | None, picture: Picture) -> str:
+    def _missing(self, node: Node, release: NodeRelease | None, snapshot: Snapshot) -> str:
         """What must recover before the next node; empty when nothing."""
         if why := self._lacks(node, release):
-            locked = picture.autolock and is_manager(node) and absent(node)
+            locked = snapshot.autolock and is_manager(node) and absent(node)
             return f"{why}; with autolock it needs its key: run flota swarm unlock there" if locked else why
         for name, (before, _) in self._before.items():
-            running, wanted = picture.services.get(name, (0, 0))
+            running, wanted = snapshot.services.get(name, (0, 0))
             if running < min(before, wanted):
                 return f"service {name} runs {running} of {min(before, wanted)} tasks"
         return ""

@@ -15,7 +15,7 @@ import grpc
 import grpc.aio
 
 from flota.cli.failures import CommandFailed
-from flota.cli.upgrade.plan import Do, Picture, Plan, name_of
+from flota.cli.upgrade.plan import Do, Plan, Snapshot, name_of
 from flota.client.session import failure_of, unreachable
 from flota.v1.control_pb2 import (
     GetClusterRequest,
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from flota.cli.session import Session
 
 # Timeout in seconds for a snapshot of the swarm; a slower one counts as a failure.
-_LOOK_LIMIT = 20.0
+_POLL_TIMEOUT = 20.0
 _PAUSE = 1.0
 
 
@@ -45,7 +45,7 @@ class Stopped(CommandFailed):
 class Swarm(Protocol):
     """The interface to the swarm to upgrade."""
 
-    async def look(self, node_id: str) -> Picture:
+    async def poll(self, node_id: str) -> Snapshot:
         """A snapshot of the swarm, with the release of the given node, if any. Never fails."""
         ...
 
@@ -62,41 +62,41 @@ class RealSwarm:
         self._names: dict[str, str] = {}
         self._autolock = False
 
-    async def survey(self, offers: bool) -> Picture:
+    async def survey(self, offers: bool) -> Snapshot:
         """A snapshot with the releases of all nodes; `offers`: also those that apt offers. Raises AioRpcError."""
         answer = await self._session.control.GetCluster(GetClusterRequest())
         self._autolock = answer.cluster.spec.encryption.auto_lock_managers
         request = CheckReleasesRequest(offers=offers)
-        return await self._picture(
+        return await self._snapshot(
             {release.node_id: release async for release in self._session.upgrades.CheckReleases(request)}
         )
 
-    async def look(self, node_id: str) -> Picture:
+    async def poll(self, node_id: str) -> Snapshot:
         """See Swarm."""
         try:
-            async with asyncio.timeout(_LOOK_LIMIT):
+            async with asyncio.timeout(_POLL_TIMEOUT):
                 releases: dict[str, NodeRelease] = {}
                 if node_id:
                     request = CheckReleasesRequest(node_ids=[node_id])
                     async for release in self._session.upgrades.CheckReleases(request):
                         releases[node_id] = release
-                return await self._picture(releases)
+                return await self._snapshot(releases)
         except TimeoutError:
-            return Picture(trouble=f"the managers have not answered for {_LOOK_LIMIT:.0f} s")
+            return Snapshot(trouble=f"the managers have not answered for {_POLL_TIMEOUT:.0f} s")
         except grpc.aio.AioRpcError as error:
             is_away = error.code() == grpc.StatusCode.UNAVAILABLE and not self._session.remote
             if is_away and unreachable(self._session.host) is not None:
-                return Picture(trouble="the daemon of this machine has not started again yet")
-            return Picture(trouble=str(failure_of(error, self._session.host)))
+                return Snapshot(trouble="the daemon of this machine has not started again yet")
+            return Snapshot(trouble=str(failure_of(error, self._session.host)))
 
-    async def _picture(self, releases: Mapping[str, NodeRelease]) -> Picture:
+    async def _snapshot(self, releases: Mapping[str, NodeRelease]) -> Snapshot:
         control = self._session.control
         nodes = await control.ListNodes(ListNodesRequest())
         statuses = (await control.ListServiceStatuses(ListServiceStatusesRequest())).statuses
         if any(status.service_id not in self._names for status in statuses):
             services = (await control.ListServices(ListServicesRequest())).services
             self._names = {service.id: service.spec.annotations.name for service in services}
-        return Picture(
+        return Snapshot(
             nodes=list(nodes.nodes),
             releases=releases,
             services={
@@ -130,7 +130,7 @@ async def carry_out(plan: Plan, swarm: Swarm, say: Callable[[str], None] = click
             say(line)
 
     while True:
-        step = plan.step(await swarm.look(plan.current), clock())
+        step = plan.step(await swarm.poll(plan.current), clock())
         match step.do:
             case Do.DONE:
                 return

@@ -16,7 +16,7 @@ from flota.client.stacks import direct
 from flota.client.stacks.deploy_lock import who
 from flota.client.stacks.git_sync import followed
 from flota.client.stacks.inventory import inventory, leader_deploys, services_of
-from flota.client.stacks.progress import Follower, submit
+from flota.client.stacks.progress import RunWatcher, submit
 from flota.client.stacks.reporting import Options, Reporter
 from flota.stacks.model import MAX_BYTES, MAX_OBJECTS, Stack
 from flota.stacks.plan import Plan
@@ -121,7 +121,7 @@ async def remove(
         request = api.RemoveStackRequest(name=name, options=_run_options(Options(detach=detach)))
         return (await session.control.RemoveStack(request)).run_id
 
-    await Follower(session, await submit(session, name, reporter, call), reporter).run()
+    await RunWatcher(session, await submit(session, name, reporter, call), reporter).run()
     return reporter.not_removed
 
 
@@ -150,7 +150,7 @@ async def _run(
         )
         work = without_leader()
     else:
-        work = Follower(session, await submit(session, stack.name, reporter, call), reporter).run()
+        work = RunWatcher(session, await submit(session, stack.name, reporter, call), reporter).run()
     # Concurrently: a name server may be slow.
     checking = asyncio.create_task(check_hosts(), name="hosts of new routes")
     try:

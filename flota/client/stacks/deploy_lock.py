@@ -65,14 +65,14 @@ class DeployLock:
         """Wait until this process holds the lock."""
         told = False
         while not await self._create():
-            other = await self._look()
+            other = await self._poll()
             if other is None:
                 continue
             if not told:
                 told = True
                 say(f"Waiting: {_holder(other)} is deploying stack {self._stack}")
-            silent = await self._watch(other)
-            if silent is not None and await self._update(silent):
+            unreachable = await self._watch(other)
+            if unreachable is not None and await self._update(unreachable):
                 say(f"Nothing was heard of that deploy for {LEASE_SECONDS:g} seconds: going on without it")
                 return
 
@@ -125,7 +125,7 @@ class DeployLock:
             return False
         return True
 
-    async def _look(self) -> Config | None:
+    async def _poll(self) -> Config | None:
         import grpc
 
         from flota.v1.control_pb2 import GetConfigRequest
@@ -182,7 +182,7 @@ class DeployLock:
         import grpc
 
         with suppress(grpc.aio.AioRpcError):
-            other = await self._look()
+            other = await self._poll()
             if other is not None:
                 return _holder(other)
         return "another user, whose deployment has finished already,"

@@ -17,8 +17,8 @@ from flota.v1.following_pb2 import FollowedStack, FollowStatus, ListFollowedStac
 if TYPE_CHECKING:
     from flota.client.session import Session
 
-# Seconds between looks at a stack's status.
-_LOOK = 0.3
+# Seconds between checks of a stack's status.
+_POLL_INTERVAL = 0.3
 
 
 async def followed(session: Session) -> dict[str, FollowedStack]:
@@ -36,9 +36,9 @@ def shown(stack: FollowedStack | None) -> dict[str, str]:
     """For tables: the commit that runs, the state, the last successful look, and what is wrong."""
     if stack is None:
         return dict.fromkeys(("Commit", "State", "Looked", "Note"), "")
-    status, (state, trouble) = stack.status, state_of(stack.status)
-    looked = since(status.looked_at) if status.HasField("looked_at") else "never"
-    return {"Commit": short(status.commit), "State": state, "Looked": looked, "Note": trouble}
+    status, (state, problem) = stack.status, state_of(stack.status)
+    polled = since(status.looked_at) if status.HasField("looked_at") else "never"
+    return {"Commit": short(status.commit), "State": state, "Looked": polled, "Note": problem}
 
 
 def in_one_line(stack: FollowedStack) -> str:
@@ -54,7 +54,7 @@ def _indented(status: FollowStatus) -> list[str]:
     return ["The build's last lines:", *lines] if lines else []
 
 
-async def until_looked(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
+async def until_polled(session: Session, asked: FollowedStack, say: Callable[[str], None]) -> None:
     """Return when the look that was asked for is over, and what it began. Raises NotConverged, Missing, Unavailable."""
     said = ""
     while True:
@@ -68,12 +68,12 @@ async def until_looked(session: Session, asked: FollowedStack, say: Callable[[st
         if stack is None:
             raise Missing(f"stack {asked.name} follows no repository any longer")
         status = stack.status
-        state, trouble = state_of(status)
+        state, problem = state_of(status)
         if status.run.id and status.run.id != said:
             said = status.run.id
             say(f"Deploying commit {short(status.run.commit)}" if status.run.commit else "Rolling back")
         if status.answered >= max(status.asked, asked.status.asked) and not status.run.id:
             if state in ("error", "failed"):
-                raise NotConverged("\n".join([f"stack {asked.name}: {trouble}", *_indented(status)]))
+                raise NotConverged("\n".join([f"stack {asked.name}: {problem}", *_indented(status)]))
             return say(f"Stack {asked.name} runs commit {short(status.commit)}")
-        await asyncio.sleep(_LOOK)
+        await asyncio.sleep(_POLL_INTERVAL)

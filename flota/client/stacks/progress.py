@@ -64,7 +64,7 @@ async def submit(session: Session, name: str, reporter: Reporter, call: Callable
     raise Conflict(f"other clients keep changing stack {name}: try again; nothing of it was changed")
 
 
-class Follower:
+class RunWatcher:
     """Reports the log of one run. The leader decides the outcome; displays only show the progress of tasks."""
 
     def __init__(self, session: Session, run_id: str, reporter: Reporter) -> None:
@@ -119,10 +119,10 @@ class Follower:
             created = {each.id for each in run.deployed if each.created}
             await wait_for(self._session, event, services, created, display, None)
 
-    async def _end_display(self, patience: float) -> None:
+    async def _end_display(self, timeout_seconds: float) -> None:
         showing = self._showing
         if showing is not None:
-            await asyncio.wait([showing], timeout=patience)
+            await asyncio.wait([showing], timeout=timeout_seconds)
             showing.cancel()
             await asyncio.wait([showing])
             self._showing = None

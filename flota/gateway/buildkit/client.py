@@ -28,7 +28,7 @@ from flota.rpc.errors import FailedPrecondition, InvalidArgument
 _HUB = "docker.io"
 # BuildKit asks for Docker Hub's credentials with this name.
 _HUB_ASKED = "registry-1.docker.io"
-_MOST_FILES = 2_000_000
+_MAX_FILES = 2_000_000
 # Bytes of files that are requested before the ones before them have come.
 _AHEAD = 4 << 20
 _CHUNK = 256 << 10
@@ -171,8 +171,8 @@ class _Transfer:
         try:
             while (packet := await self._read()).HasField("file"):
                 self.files.append(packet.file)
-                if len(self.files) > _MOST_FILES:
-                    raise InvalidArgument(f"the context has more than {_MOST_FILES} files (see .dockerignore)")
+                if len(self.files) > _MAX_FILES:
+                    raise InvalidArgument(f"the context has more than {_MAX_FILES} files (see .dockerignore)")
         except BaseException:
             self._call.cancel()
             raise

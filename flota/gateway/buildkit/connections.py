@@ -26,7 +26,7 @@ _KIND = "application/grpc"
 _CHUNK = 1 << 16
 SESSION_ID = "X-Docker-Expose-Session-Uuid"
 # Seconds. A client opens its session and requests the build at the same time.
-_PATIENCE = 15.0
+_TIMEOUT = 15.0
 
 
 class Wire(Protocol):
@@ -51,7 +51,7 @@ class Sessions:
         """The channel to a client. Raises FailedPrecondition when it opens no such session."""
         coming = self._coming(id)
         try:
-            return await asyncio.wait_for(asyncio.shield(coming), _PATIENCE)
+            return await asyncio.wait_for(asyncio.shield(coming), _TIMEOUT)
         except TimeoutError:
             if not coming.done():
                 self._channels.pop(id, None)

@@ -17,19 +17,19 @@ _STAGE = re.compile(r"FROM\s.*\sAS\s+(?P<name>\S+)\s*", re.IGNORECASE)
 _CACHED = b"--> Using cache "
 _COMMIT = re.compile(rb"(?:\[(?P<stage>\d+)/(?P<stages>\d+)\] )?COMMIT.*")
 # Ids of layers.
-_SILENT = re.compile(rb"--> [0-9a-f]{11,}")
+_HIDDEN = re.compile(rb"--> [0-9a-f]{11,}")
 # How a line begins that may be one of the above.
 _TELLING = (b"STEP ", b"[", b"-->", b"COMMIT")
 _EXPORTING = "exporting to image"
 # Messages that wait for the client to read them.
-_MOST = 256
+_MAX_QUEUED = 256
 
 
 class Progress:
     """The messages of one build, for one reader."""
 
     def __init__(self) -> None:
-        self._messages: asyncio.Queue[StatusResponse | None] = asyncio.Queue(_MOST)
+        self._messages: asyncio.Queue[StatusResponse | None] = asyncio.Queue(_MAX_QUEUED)
         self._read = False
 
     async def tell(self, message: StatusResponse | None) -> None:
@@ -143,7 +143,7 @@ class Steps:
         elif found := _COMMIT.fullmatch(text):
             if found["stage"] == found["stages"]:
                 answer.MergeFrom(self.begin(_EXPORTING))
-        elif not _SILENT.fullmatch(text):
+        elif not _HIDDEN.fullmatch(text):
             self._log(answer, line)
 
     def _log(self, answer: StatusResponse, data: bytes) -> None:

@@ -28,7 +28,7 @@ from flota.v1.control_pb2 import EventsRequest, WatchRequest
 from flota.v1.local_pb2 import InfoRequest
 
 # A manager that lost its leadership ends the watch; another one leads well within this time.
-_PAUSE, _PATIENCE = 0.2, 30.0
+_PAUSE, _TIMEOUT = 0.2, 30.0
 
 
 def _moment(call: Call, name: str) -> Timestamp | None:
@@ -126,7 +126,7 @@ async def _follow(call: Call, watch: Any, out: Streaming, wanted: Filters) -> No
             if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED):
                 raise
             broken = broken or time.monotonic()
-            if time.monotonic() - broken > _PATIENCE:
+            if time.monotonic() - broken > _TIMEOUT:
                 raise
         finally:
             if watch is not None:

@@ -36,7 +36,7 @@ from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import PortConfig, TaskState
 
 # A task's grace is 10 s unless the service says another.
-_PATIENCE, _PAUSE = 60.0, 0.2
+_TIMEOUT, _PAUSE = 60.0, 0.2
 _THERE = ("running", "paused")
 
 
@@ -165,14 +165,14 @@ async def _remove_from_swarm(call: Call) -> web.StreamResponse:
     stopping, but not for services that use the network.
     """
     request = RemoveNetworkRequest(network_id=call.name())
-    patience = time.monotonic() + _PATIENCE
+    timeout_seconds = time.monotonic() + _TIMEOUT
     unused = False
     while True:
         try:
             await call.backend.control.RemoveNetwork(request)
             return nothing(204)
         except grpc.aio.AioRpcError as error:
-            if error.code() != grpc.StatusCode.FAILED_PRECONDITION or time.monotonic() > patience:
+            if error.code() != grpc.StatusCode.FAILED_PRECONDITION or time.monotonic() > timeout_seconds:
                 raise
             found = await call.backend.control.GetNetwork(GetNetworkRequest(network_id=call.name()))
             if await _has_users(call, found.network):

@@ -89,11 +89,11 @@ NEEDED_HERE = _table(_VIEWER_HERE, _OPERATOR_HERE, _ADMIN_HERE)
 
 
 # Calls in the audit log: those that change something, and those that return a key.
-_ONLY_LOOK = ("List", "Check", "Resolve", "GetDiskUsage")
+_READ_ONLY = ("List", "Check", "Resolve", "GetDiskUsage")
 RECORDED = frozenset(
     path
     for path, role in (NEEDED | NEEDED_HERE).items()
-    if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_ONLY_LOOK)
+    if role > UserRole.USER_ROLE_VIEWER and not path.rpartition("/")[2].startswith(_READ_ONLY)
 ) | {"/flota.v1.Users/RenewCertificate"}
 
 

@@ -16,7 +16,7 @@ _BLOCK = re.compile(rb"-----BEGIN (CERTIFICATE|(?:RSA |EC )?PRIVATE KEY)-----([^
 _NAME = re.compile(r"(\*\.)?[a-z0-9_][a-z0-9_.-]{0,252}")
 # Seconds before its end at which a certificate gives way to another one: loading that takes a moment.
 HANDOVER = 10.0
-_LONGEST_WARNING = 21 * 86400.0
+_MAX_WARNING = 21 * 86400.0
 
 
 class Dated(Protocol):
@@ -75,7 +75,7 @@ def preference(certificate: Dated, host: str, now: float) -> tuple[bool, bool, b
 
 def warning_time(certificate: Dated) -> float:
     """From when on users are told of its end. Automatic renewal is due well before. The alert rule does the same."""
-    return certificate.end - min((certificate.end - certificate.begin) / 4, _LONGEST_WARNING)
+    return certificate.end - min((certificate.end - certificate.begin) / 4, _MAX_WARNING)
 
 
 def normalized(pem: bytes) -> bytes:

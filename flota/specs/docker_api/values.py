@@ -49,7 +49,7 @@ _UNITS = {"ns": 1, "us": 1_000, "µs": 1_000, "μs": 1_000, "ms": 1_000_000, "s"
 _PART = r"(\d+\.?\d*|\.\d+)(ns|us|µs|μs|ms|s|m|h)"
 _DURATION = re.compile(rf"([-+]?)((?:{_PART})+)", re.ASCII)
 _DATE = re.compile(r"(\d{4}-\d\d-\d\d)(?:T(\d\d)(?::(\d\d)(?::(\d\d)(?:\.(\d{1,9}))?)?)?)?(Z|[+-]\d\d:\d\d)?", re.ASCII)
-_MOST = 1 << 63
+_MAX_INTEGER = 1 << 63
 
 
 def parse_moment(text: str, now: int) -> int:
@@ -60,7 +60,7 @@ def parse_moment(text: str, now: int) -> int:
     """
     if (match := _DURATION.fullmatch(text)) and len(text) < 100:
         length = sum(_exactly(number, _UNITS[unit]) for number, unit in re.findall(_PART, match[2], re.ASCII))
-        if length >= _MOST:
+        if length >= _MAX_INTEGER:
             raise ValueError(text)
         return now + length if match[1] == "-" else now - length
     match = _DATE.fullmatch(text)

@@ -16,7 +16,7 @@ DOCKER = [IPv4Network(f"172.{number}.0.0/16") for number in range(17, 32)]
 DOCKER += list(IPv4Network("192.168.0.0/16").subnets(new_prefix=20))
 # For machines with routes to all of those: the end of 10.0.0.0/8, which swarms use last, and of RFC 6598's range.
 _SPARE = [one for text in ("10.255.0.0/16", "100.127.0.0/16") for one in IPv4Network(text).subnets(new_prefix=20)]
-_MOST_OF_POOLS = 64
+_MAX_OF_POOLS = 64
 
 # The first and last address of a range, as numbers.
 Span = tuple[int, int]
@@ -42,7 +42,7 @@ class Source:
         """The subnets that overlap nothing of `taken`, the best first."""
         spans = sorted(taken, key=lambda one: -one[1])
         if self.pools is not None:
-            return list(islice(_from_the_end(self.pools, spans), _MOST_OF_POOLS))
+            return list(islice(_from_the_end(self.pools, spans), _MAX_OF_POOLS))
         clear = (one for one in (*DOCKER, *_SPARE) if not _overlaps(self.span(one), spans))
         # The spare ones only stand in for those that collide.
         return list(islice(clear, len(DOCKER)))

@@ -9,7 +9,7 @@ from flota.v1.objects_pb2 import Node
 from flota.v1.types_pb2 import NodeState, NodeTunnels
 
 # Hostnames in one message.
-_MOST_NAMED = 5
+_MAX_NAMED = 5
 
 
 class Standing(NamedTuple):
@@ -36,11 +36,11 @@ class Cut(NamedTuple):
     def cause(self) -> str:
         """For users."""
         names = sorted(map(_name, self.others))
-        more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
+        more = f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else ""
         lack = "has no WireGuard" if self.node.description.HasField("reach") else "runs a flota without tunnels"
         return (
             f"{_name(self.node)} {lack}, and tunnels are required: plain networks and published ports carry nothing "
-            f"between it and {', '.join(names[:_MOST_NAMED])}{more}"
+            f"between it and {', '.join(names[:_MAX_NAMED])}{more}"
         )
 
     @property
@@ -90,7 +90,7 @@ def cuts_at(node_id: str, nodes: Iterable[Node], policy: NodeTunnels.ValueType) 
         if cut.node.id == node_id:
             return [cut]
         found += [Cut(cut.node, [one]) for one in cut.others if one.id == node_id]
-    return found[:_MOST_NAMED]
+    return found[:_MAX_NAMED]
 
 
 def _name(node: Node) -> str:

@@ -16,7 +16,7 @@ from flota.specs.syntax.traefik import Sections
 
 # Managers parse the file on the loop that carries heartbeats.
 LARGEST = 32 << 10
-_MOST_VALUES, _DEEPEST = 5000, 12
+_MAX_VALUES, _DEEPEST = 5000, 12
 # Between the items of a list, which in a file may have commas.
 SEPARATOR = "\n"
 _SECTIONS = {
@@ -39,8 +39,8 @@ def read_file(data: bytes) -> Definitions:
         raise SpecError.of("data", "size of a file of middlewares", len(data), f"at most {LARGEST} bytes are allowed")
     found: dict[str, Sections] = {}
     for count, (path, value) in enumerate(_values(_parse(data), ())):
-        if count > _MOST_VALUES:
-            raise SpecError("data", f"a file of middlewares may have {_MOST_VALUES} values")
+        if count > _MAX_VALUES:
+            raise SpecError("data", f"a file of middlewares may have {_MAX_VALUES} values")
         for kind, start in _SECTIONS.items():
             if len(path) > len(start) and tuple(key.lower() for key in path[: len(start)]) == start:
                 name, *option = path[len(start) :]

@@ -15,7 +15,7 @@ from flota.specs.routing.definitions import SEPARATOR
 from flota.specs.rules import routes as rules
 from flota.specs.syntax.traefik import is_true, split_list
 from flota.specs.syntax.units import parse_duration
-from flota.v1.front_door import MOST_FORWARDED
+from flota.v1.front_door import MAX_FORWARDED
 from flota.v1.route_order import normal_escapes
 from flota.v1.route_patterns import LONGEST, literal, replacement_parts, translate
 from flota.v1.routes_pb2 import RouteStep
@@ -38,7 +38,7 @@ _FLAG_HEADERS = {
     "browserxssfilter": ("X-XSS-Protection", "1; mode=block"), "addvaryheader": ("", ""),
     "accesscontrolallowcredentials": ("Access-Control-Allow-Credentials", "true"),
 }  # fmt: skip
-_MOST_PREFIXES = 50
+_MAX_PREFIXES = 50
 _STATUS = re.compile("[2-5][0-9][0-9]")
 
 
@@ -91,7 +91,7 @@ class Options:
 
     def client_strategy(self, key: str) -> RouteStep.Forwarded | None:
         """An ipStrategy; None if the client is the one that the front door has found. Raises ValueError."""
-        depth, excluded = self.number(f"{key}.depth", MOST_FORWARDED), _networks(self.items(f"{key}.excludedips"))
+        depth, excluded = self.number(f"{key}.depth", MAX_FORWARDED), _networks(self.items(f"{key}.excludedips"))
         if not depth and not excluded:
             return None
         if not self._behind_proxy:
@@ -215,7 +215,7 @@ def _in_flight(options: Options) -> Iterator[RouteStep]:
 
 
 def _buffering(options: Options) -> Iterator[RouteStep]:
-    if size := options.number("maxrequestbodybytes", rules.MOST_BODY_BYTES):
+    if size := options.number("maxrequestbodybytes", rules.MAX_BODY_BYTES):
         yield RouteStep(max_body_bytes=size)
 
 
@@ -263,8 +263,8 @@ def _strip(options: Options) -> Iterator[RouteStep]:
         patterns = [literal(normal_escapes(prefix)) for prefix in options.items("prefixes", needed=True)]
     else:
         patterns = options.items("regex", needed=True)
-    if len(patterns) > _MOST_PREFIXES:
-        raise BadValue(len(patterns), f"at most {_MOST_PREFIXES} prefixes are allowed")
+    if len(patterns) > _MAX_PREFIXES:
+        raise BadValue(len(patterns), f"at most {_MAX_PREFIXES} prefixes are allowed")
     for pattern in patterns:
         replacement_parts(translate(pattern), "")
     yield RouteStep(strip=RouteStep.Texts(values=patterns))

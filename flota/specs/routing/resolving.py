@@ -15,7 +15,7 @@ from flota.specs.routing.matching import Request, has_regex, route_for
 from flota.specs.routing.middlewares import ErrorPages, Options, error_pages, steps_of
 from flota.specs.rules.routes import header_bytes
 from flota.specs.syntax.traefik import is_true, left_to, routes_of_labels
-from flota.v1.front_door import BY_SERVER_NAME, MIDDLEWARES, MOST_HEADER_BYTES, PURPOSE, USUAL_PORT, title_of
+from flota.v1.front_door import BY_SERVER_NAME, MAX_HEADER_BYTES, MIDDLEWARES, PURPOSE, USUAL_PORT, title_of
 from flota.v1.objects_pb2 import Service
 from flota.v1.route_order import GUARDS, is_guarded, normal_path, own_steps
 from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
@@ -23,7 +23,7 @@ from flota.v1.routes_pb2 import HttpRoute, Resolution, RouteStep
 # Entry points may have any name; these usually mean ports 80 and 443. A config of middlewares can name others.
 _HTTP = re.compile(r"(web|http)([-_]?(80|insecure|plain))?|insecure", re.IGNORECASE)
 _HTTPS = re.compile(r"(web|http)[-_]?(secured?|ssl|tls|https|443)|https|secure|webs", re.IGNORECASE)
-_MOST_STEPS, _DEEPEST_CHAIN = 50, 8
+_MAX_STEPS, _DEEPEST_CHAIN = 50, 8
 _NOOP = "noop@internal"
 _NO_FILE = f"no config with the label {PURPOSE}={MIDDLEWARES} defines it"
 
@@ -157,8 +157,8 @@ class _Resolver:
     def _check_size(self) -> None:
         all_headers = [step.headers for step in self._result.steps]
         sizes = header_bytes(one.request for one in all_headers), header_bytes(one.response for one in all_headers)
-        if self._route.HasField("router") and max(sizes) > MOST_HEADER_BYTES:
-            raise BadValue(max(sizes), f"its headers may have {MOST_HEADER_BYTES} bytes together")
+        if self._route.HasField("router") and max(sizes) > MAX_HEADER_BYTES:
+            raise BadValue(max(sizes), f"its headers may have {MAX_HEADER_BYTES} bytes together")
 
     def _router(self) -> None:
         router = self._route.router
@@ -235,8 +235,8 @@ class _Resolver:
     def _middleware(self, reference: str, provider: str, scope: Scope, depth: int) -> None:
         """Add a middleware's steps. A name without a provider is of the same one as the chain that has it."""
         self._seen += 1
-        if depth > _DEEPEST_CHAIN or self._seen > _MOST_STEPS:
-            raise BadValue(reference, f"chains may be {_DEEPEST_CHAIN} deep, and have {_MOST_STEPS} middlewares")
+        if depth > _DEEPEST_CHAIN or self._seen > _MAX_STEPS:
+            raise BadValue(reference, f"chains may be {_DEEPEST_CHAIN} deep, and have {_MAX_STEPS} middlewares")
         if reference == _NOOP:
             # Nobody gets further.
             self._result.steps.add(name=reference).allow.SetInParent()

@@ -9,7 +9,7 @@ from flota.specs.dashboard import check_dashboard
 from flota.specs.errors import SpecError, check_each, within
 from flota.specs.rules.images import check_insecure_registry, check_mirror, check_registry
 from flota.specs.rules.names import check_annotations, check_duration, check_lost_after
-from flota.specs.rules.routes import HOST, MOST_HOST, check_networks
+from flota.specs.rules.routes import HOST, MAX_HOST, check_networks
 from flota.specs.rules.task import check_log_driver, unknown_keys
 from flota.specs.words import check_word
 from flota.v1.specs_pb2 import AcmeConfig, ClusterSpec
@@ -20,12 +20,12 @@ MIN_CERTIFICATE_SECONDS = 3600
 MIN_HEARTBEAT_SECONDS = 0.1
 MAX_HEARTBEAT_SECONDS = 3600.0
 # Seconds; manager/raft/interface.py explains the limit, with Raft's other times.
-LONGEST_LEASE = 0.5
-MOST_PORTS = 65535
-MOST_REGISTRIES = 100
+MAX_LEASE = 0.5
+MAX_PORTS = 65535
+MAX_REGISTRIES = 100
 # Bytes of a public key; one for RSA with 4096 bits has 800.
 LARGEST_KEY = 8192
-MOST_FLOATING_ADDRESSES = 100
+MAX_FLOATING_ADDRESSES = 100
 
 # Bytes a second.
 SLOWEST_MOVE = 64 << 10
@@ -61,9 +61,9 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     if spec.HasField("default_log_driver"):
         with within("default_log_driver"):
             check_log_driver(spec.default_log_driver)
-    if spec.dashboard.port > MOST_PORTS:
+    if spec.dashboard.port > MAX_PORTS:
         port = str(spec.dashboard.port)
-        raise SpecError.of("dashboard.port", "dashboard port", port, f"allowed is 1 to {MOST_PORTS}")
+        raise SpecError.of("dashboard.port", "dashboard port", port, f"allowed is 1 to {MAX_PORTS}")
     with within("dashboard"):
         check_dashboard(spec.dashboard)
     for field, registries, check in (
@@ -71,11 +71,11 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
         ("registry_mirrors", spec.registry_mirrors, check_mirror),
         ("insecure_registries", spec.insecure_registries, check_insecure_registry),
     ):
-        if len(registries) > MOST_REGISTRIES:
-            raise SpecError.of(field, "number of registries", len(registries), f"at most {MOST_REGISTRIES} are allowed")
+        if len(registries) > MAX_REGISTRIES:
+            raise SpecError.of(field, "number of registries", len(registries), f"at most {MAX_REGISTRIES} are allowed")
         check_each(field, registries, check)
-    if (count := len(spec.required_signatures)) > MOST_REGISTRIES:
-        raise SpecError.of("required_signatures", "number of keys", count, f"at most {MOST_REGISTRIES} are allowed")
+    if (count := len(spec.required_signatures)) > MAX_REGISTRIES:
+        raise SpecError.of("required_signatures", "number of keys", count, f"at most {MAX_REGISTRIES} are allowed")
     for one in spec.required_signatures:
         check_registry(one.registry)
         if len(one.public_key) > LARGEST_KEY:
@@ -84,8 +84,8 @@ def check_cluster_spec(spec: ClusterSpec) -> None:
     check_duration("dispatcher.heartbeat_period", "dispatcher heartbeat", heartbeat)
     check_duration("ca.node_cert_expiry", "certificate expiry", expiry)
     check_duration("raft.read_lease", "read lease", spec.raft.read_lease)
-    if (lease := spec.raft.read_lease.ToNanoseconds() / 1e9) > LONGEST_LEASE:
-        raise SpecError.of("raft.read_lease", "read lease", f"{lease:g}s", f"allowed is 0 (off) to {LONGEST_LEASE:g}s")
+    if (lease := spec.raft.read_lease.ToNanoseconds() / 1e9) > MAX_LEASE:
+        raise SpecError.of("raft.read_lease", "read lease", f"{lease:g}s", f"allowed is 0 (off) to {MAX_LEASE:g}s")
     if spec.dispatcher.HasField("heartbeat_period"):
         length = heartbeat.seconds + heartbeat.nanos / 1e9
         if not MIN_HEARTBEAT_SECONDS <= length <= MAX_HEARTBEAT_SECONDS:
@@ -115,7 +115,7 @@ def _check_acme(acme: AcmeConfig) -> None:
 
 
 def _check_internal_domain(domain: str) -> None:
-    if domain.startswith("*") or len(domain) > MOST_HOST or not HOST.fullmatch(domain):
+    if domain.startswith("*") or len(domain) > MAX_HOST or not HOST.fullmatch(domain):
         allowed = "a domain such as corp.example.com or lan is needed, in small letters"
         raise SpecError.of("", "internal domain", domain, allowed)
 
@@ -130,9 +130,9 @@ def _check_door_constraint(expression: str) -> None:
 
 def _check_floating_addresses(addresses: Sequence[str]) -> None:
     field, what = "floating_addresses", "floating address"
-    if len(addresses) > MOST_FLOATING_ADDRESSES:
+    if len(addresses) > MAX_FLOATING_ADDRESSES:
         raise SpecError.of(
-            field, "number of floating addresses", str(len(addresses)), f"at most {MOST_FLOATING_ADDRESSES}"
+            field, "number of floating addresses", str(len(addresses)), f"at most {MAX_FLOATING_ADDRESSES}"
         )
     seen = set()
     for address in addresses:

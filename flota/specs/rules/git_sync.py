@@ -13,7 +13,7 @@ _SCHEMES = ("https", "http", "ssh", "git")
 _SHORT_SSH = re.compile(r"([\w.][\w.-]*@)?(\w[\w.-]*|\[[0-9a-fA-F:]+\]):(?![:-])\S+", re.ASCII)
 # git-check-ref-format(1)
 _BAD_BRANCH = re.compile(r"[\x00-\x20\x7f~^:?*\[\\]|\.\.|@\{|//|^[-/.]|/\.|[/.]$|\.lock(/|$)")
-_LONGEST, _MOST_PATHS, _MOST_KNOWN_HOSTS = 1000, 20, 64 << 10
+_LONGEST, _MAX_PATHS, _MAX_KNOWN_HOSTS = 1000, 20, 64 << 10
 
 
 def check_follow(spec: FollowSpec) -> None:
@@ -22,16 +22,16 @@ def check_follow(spec: FollowSpec) -> None:
         raise SpecError.of("url", "repository", re.sub(r"//[^/@]*@", "//", spec.url), allowed)
     if not spec.branch or len(spec.branch) > _LONGEST or _BAD_BRANCH.search(spec.branch):
         raise SpecError.of("branch", "branch", spec.branch, "the name of a branch is needed")
-    if not 1 <= len(spec.paths) <= _MOST_PATHS:
-        raise SpecError.of("paths", "number of paths", len(spec.paths), f"allowed is 1 to {_MOST_PATHS}")
+    if not 1 <= len(spec.paths) <= _MAX_PATHS:
+        raise SpecError.of("paths", "number of paths", len(spec.paths), f"allowed is 1 to {_MAX_PATHS}")
     for path in spec.paths:
         if posixpath.normpath(path).split("/")[0] in ("", ".", "..") or "\0" in path or len(path) > _LONGEST:
             raise SpecError.of("paths", "path", path, "a file from the top of the repository is needed")
     check_duration("every", "every", spec.every)
     if spec.HasField("every") and nanoseconds_of(spec.every) < NANO:
         raise SpecError.of("every", "every", format_duration(nanoseconds_of(spec.every)), "at least 1s is needed")
-    if len(spec.known_hosts) > _MOST_KNOWN_HOSTS:
-        raise SpecError("known_hosts", f"the known hosts are larger than {_MOST_KNOWN_HOSTS >> 10} KiB")
+    if len(spec.known_hosts) > _MAX_KNOWN_HOSTS:
+        raise SpecError("known_hosts", f"the known hosts are larger than {_MAX_KNOWN_HOSTS >> 10} KiB")
 
 
 def _against_url(spec: FollowSpec) -> str:

@@ -15,7 +15,7 @@ from flota.specs.words import check_word
 from flota.v1.types_pb2 import Mount, OnLoss
 
 # A volume is a directory with its name, so this has the limit of file names.
-_LONGEST_NAME = 255
+_MAX_NAME = 255
 _VOLUME_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 # Template fields allowed in the name of a volume with affinity: those known before the task has a node.
 TEMPLATE = re.compile(r"{{\s*\.(Task\.Slot|Service\.Name|Service\.ID)\s*}}")
@@ -106,8 +106,8 @@ def _check_volume_name(mount: Mount) -> None:
     if mount.volume_node_affinity and "{{" in TEMPLATE.sub("", mount.source):
         allowed = "with affinity=node only {{.Task.Slot}}, {{.Service.Name}} and {{.Service.ID}} may stand in it"
         raise SpecError.of("source", "volume name", mount.source, allowed)
-    if len(mount.source) > _LONGEST_NAME and "{{" not in mount.source:
-        allowed = f"it has {len(mount.source)} characters, at most {_LONGEST_NAME} are allowed"
+    if len(mount.source) > _MAX_NAME and "{{" not in mount.source:
+        allowed = f"it has {len(mount.source)} characters, at most {_MAX_NAME} are allowed"
         raise SpecError.of("source", "volume name", mount.source, allowed)
     if mount.source and "{{" not in mount.source and not _VOLUME_NAME.fullmatch(mount.source):
         hint = "; for a path of the node use type bind" if mount.source.startswith("/") else ""

@@ -18,7 +18,7 @@ from flota.v1.releases_pb2 import CanaryConfig
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import OnLoss, PortConfig
 
-_MOST_STEPS = 20
+_MAX_STEPS = 20
 
 
 def check_release(spec: ServiceSpec) -> None:
@@ -48,7 +48,7 @@ def check_canary(spec: ServiceSpec) -> None:
     for step in canary.steps:
         check_duration("canary.steps", "time of a canary's step", step.duration)
     if allowed := _against_steps(canary) or _against_canaries(spec):
-        raise SpecError.of("canary.steps", "canary", steps_text(canary.steps[: _MOST_STEPS + 1]), allowed)
+        raise SpecError.of("canary.steps", "canary", steps_text(canary.steps[: _MAX_STEPS + 1]), allowed)
     check_word("canary.too_few", "action after too few requests", canary.too_few, CanaryConfig.TooFew)
     if not 0 <= canary.max_errors <= 100:
         shown = percent_text(canary.max_errors)
@@ -60,8 +60,8 @@ def check_canary(spec: ServiceSpec) -> None:
 
 def _against_steps(canary: CanaryConfig) -> str:
     shares = [step.percent for step in canary.steps]
-    if len(shares) > _MOST_STEPS:
-        return f"at most {_MOST_STEPS} steps are allowed"
+    if len(shares) > _MAX_STEPS:
+        return f"at most {_MAX_STEPS} steps are allowed"
     if not all(1 <= share <= 99 for share in shares):
         return "a step has 1% to 99%"
     if shares != sorted(shares):

@@ -7,20 +7,20 @@ from urllib.parse import urlsplit
 
 from flota.specs.errors import SpecError, check_each
 from flota.specs.rules.names import check_duration
-from flota.v1.front_door import BY_SERVER_NAME, MOST_HEADER_BYTES, is_user, place_of
+from flota.v1.front_door import BY_SERVER_NAME, MAX_HEADER_BYTES, is_user, place_of
 from flota.v1.route_order import normal_path
 from flota.v1.route_patterns import LONGEST, BadPattern, translate
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 
-_MOST = 500
-MOST_HOST = 253
-MOST_CONDITIONS = 32
+_MAX_COUNT = 500
+MAX_HOST = 253
+MAX_CONDITIONS = 32
 # Of users, networks and headers in one list.
-MOST_ITEMS = 1000
-MOST_BODY_BYTES = 1 << 62
-_MOST_NAMES = 50
-_LONGEST_TIMEOUT = 86400
+MAX_ITEMS = 1000
+MAX_BODY_BYTES = 1 << 62
+_MAX_NAMES = 50
+_MAX_TIMEOUT = 86400
 HOST = re.compile(r"(?:\*\.)?(?:[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?\.)*[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 # Paths of RFC 3986 without empty segments: a trailing slash would have no meaning.
 _PATH = re.compile(r"(?:/(?:[A-Za-z0-9._~!$&'()*+,;=:@-]|%[0-9A-Fa-f]{2})+)+")
@@ -42,8 +42,8 @@ _OF_TCP = frozenset({"host", "port", "protocol", "allowed", "router", "maintenan
 
 def check_routes(spec: ServiceSpec) -> None:
     """Check each route, and that none occurs twice. Raises SpecError."""
-    if len(spec.routes) > _MOST:
-        raise SpecError.of("routes", "number of routes", len(spec.routes), f"at most {_MOST} are allowed")
+    if len(spec.routes) > _MAX_COUNT:
+        raise SpecError.of("routes", "number of routes", len(spec.routes), f"at most {_MAX_COUNT} are allowed")
     check_each("routes", spec.routes, check_route)
     seen: set[Hashable] = set()
     for index, route in enumerate(spec.routes):
@@ -64,7 +64,7 @@ def route_key(route: HttpRoute) -> Hashable:
 
 def is_host(text: str) -> bool:
     """Whether a route may have this host."""
-    return len(text) <= MOST_HOST and bool(HOST.fullmatch(text))
+    return len(text) <= MAX_HOST and bool(HOST.fullmatch(text))
 
 
 def is_path(text: str) -> bool:
@@ -105,11 +105,11 @@ def check_route(route: HttpRoute) -> None:
 
 def _check_limits(route: HttpRoute, place: str) -> None:
     check_duration("timeout", f"timeout of route {place}", route.timeout)
-    if route.HasField("timeout") and not 0.001 <= route.timeout.ToNanoseconds() / 1e9 <= _LONGEST_TIMEOUT:
+    if route.HasField("timeout") and not 0.001 <= route.timeout.ToNanoseconds() / 1e9 <= _MAX_TIMEOUT:
         seconds = f"{route.timeout.ToNanoseconds() / 1e9:g}s"
         raise SpecError.of("timeout", f"timeout of route {place}", seconds, "allowed is 1 ms to 24 hours")
-    if route.max_body_bytes > MOST_BODY_BYTES:
-        allowed = f"at most {MOST_BODY_BYTES} bytes are allowed"
+    if route.max_body_bytes > MAX_BODY_BYTES:
+        allowed = f"at most {MAX_BODY_BYTES} bytes are allowed"
         raise SpecError.of("max_body_bytes", f"max-body of route {place}", route.max_body_bytes, allowed)
     if route.burst and not route.max_requests:
         raise SpecError("burst", f"route {place} has a burst, but no max-requests")
@@ -147,8 +147,8 @@ def _check_kind(route: HttpRoute, place: str) -> None:
         if other := said - _OF_TCP:
             raise SpecError(min(other), f"route {place} does not speak HTTP, so it cannot have {min(other)}")
     router = route.router
-    if len(router.conditions) > MOST_CONDITIONS:
-        allowed = f"at most {MOST_CONDITIONS} are allowed"
+    if len(router.conditions) > MAX_CONDITIONS:
+        allowed = f"at most {MAX_CONDITIONS} are allowed"
         raise SpecError.of("router", f"number of conditions of route {place}", len(router.conditions), allowed)
     for condition in router.conditions:
         check_condition(condition)
@@ -157,8 +157,8 @@ def _check_kind(route: HttpRoute, place: str) -> None:
     if "router" in said and route.path and route.path not in paths:
         raise SpecError("path", f"the router of route {place} has no condition for that path")
     names = (router.name, router.tls_options, *router.entry_points, *router.middlewares)
-    if len(names) > _MOST_NAMES or max(map(len, names)) > 200 or len(router.closed) > 1000:
-        raise SpecError("router", f"a router may name {_MOST_NAMES} things, each with up to 200 characters")
+    if len(names) > _MAX_NAMES or max(map(len, names)) > 200 or len(router.closed) > 1000:
+        raise SpecError("router", f"a router may name {_MAX_NAMES} things, each with up to 200 characters")
 
 
 def check_condition(condition: RouteCondition) -> None:
@@ -205,7 +205,7 @@ def check_networks(field: str, what: str, networks: Collection[str]) -> None:
 
 def check_header_names(field: str, owner: str, names: Collection[str]) -> None:
     """Raises SpecError."""
-    _check_count(field, f"headers of {owner}", names, _MOST_NAMES)
+    _check_count(field, f"headers of {owner}", names, _MAX_NAMES)
     for name in names:
         if not _HEADER.fullmatch(name) or name.lower() in _FRAMING:
             allowed = "a header's name is needed, other than Content-Length and Transfer-Encoding"
@@ -218,8 +218,8 @@ def check_headers(field: str, owner: str, headers: Mapping[str, str]) -> None:
     for name, value in headers.items():
         if not _VALUE.fullmatch(value):
             raise SpecError.of(field, f"header of {owner}", name, "one line of up to 4096 ASCII characters is needed")
-    if (size := header_bytes([headers])) > MOST_HEADER_BYTES:
-        raise SpecError.of(field, f"size of the headers of {owner}", size, f"at most {MOST_HEADER_BYTES} bytes")
+    if (size := header_bytes([headers])) > MAX_HEADER_BYTES:
+        raise SpecError.of(field, f"size of the headers of {owner}", size, f"at most {MAX_HEADER_BYTES} bytes")
 
 
 def header_bytes(all_headers: Iterable[Mapping[str, str]]) -> int:
@@ -238,6 +238,6 @@ def check_url(field: str, what: str, url: str) -> None:
         raise SpecError.of(field, what, url[:100], "an http:// or https:// URL of up to 1024 characters is needed")
 
 
-def _check_count(field: str, what: str, items: Collection[str], most: int = MOST_ITEMS) -> None:
+def _check_count(field: str, what: str, items: Collection[str], most: int = MAX_ITEMS) -> None:
     if len(items) > most:
         raise SpecError.of(field, f"number of {what}", len(items), f"at most {most} are allowed")

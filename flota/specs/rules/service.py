@@ -23,7 +23,7 @@ from flota.specs.rules.rollout import check_autoscale, check_canary, check_follo
 from flota.specs.rules.routes import check_routes
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.rules.task import check_task
-from flota.specs.services.replicas import most_replicas
+from flota.specs.services.replicas import max_replicas
 from flota.specs.settings import SETTINGS
 from flota.specs.syntax.units import NANO, format_duration, nanoseconds_of
 from flota.specs.volumes.backup_rules import check_backups
@@ -144,7 +144,7 @@ def check_mode(spec: ServiceSpec) -> None:
             "update" if spec.HasField("update") else "rollback",
             "a job has no update or rollback configuration: an update begins a new run of it",
         )
-    one_task = mode == "replicated" and most_replicas(spec) <= 1
+    one_task = mode == "replicated" and max_replicas(spec) <= 1
     for index, attachment in enumerate(spec.task.networks):
         if attachment.links:
             allowed = "links are for containers without a service: give the other service an alias"

@@ -236,11 +236,11 @@ class Convergence:
         )
 
     def _counts(self, task: Task, states: set[int] | None = None) -> bool:
-        there = task.status.state in (states or self._states()) and not self._is_silent(task)
+        there = task.status.state in (states or self._states()) and not self._is_unreachable(task)
         there = there or has_done_its_work(self.service, task)
         return there and not is_outdated(self.service, task, self.nodes.get(task.node_id))
 
-    def _is_silent(self, task: Task) -> bool:
+    def _is_unreachable(self, task: Task) -> bool:
         """Whether the task has not ended, and its node is down: what it last reported does not count."""
         ended = task.status.state > TaskState.TASK_STATE_RUNNING
         return not ended and task.node_id in self.nodes and not self._node_is_up(task)

@@ -24,7 +24,7 @@ def within_bounds(spec: ServiceSpec, replicas: int) -> int:
     return min(max(replicas, spec.autoscale.min_replicas, 1), spec.autoscale.max_replicas)
 
 
-def most_replicas(spec: ServiceSpec) -> int:
+def max_replicas(spec: ServiceSpec) -> int:
     """The largest number that this spec can lead to."""
     return spec.autoscale.max_replicas or (spec.replicated.replicas if spec.replicated.HasField("replicas") else 1)
 

@@ -5,7 +5,7 @@ from flota.v1.types_pb2 import RestartPolicy
 
 # Seconds: the wait after two runs in a row that were shorter than STABLE_AFTER. It doubles with each further one.
 FIRST_BACKOFF = 0.2
-LONGEST_BACKOFF = 60.0
+MAX_BACKOFF = 60.0
 STABLE_AFTER = 10.0
 
 
@@ -22,6 +22,6 @@ def short_runs_after(before: int, ran_for: float) -> int:
 def delay_after(policy: RestartPolicy, short_runs: int, succeeded: bool) -> float:
     """Seconds until the next start after so many short runs in a row; the last one `succeeded` or failed."""
     # A program that succeeds may be meant to run again and again, at the pace of its restart delay.
-    longest = RESTART_DELAY_SECONDS if succeeded else LONGEST_BACKOFF
+    longest = RESTART_DELAY_SECONDS if succeeded else MAX_BACKOFF
     backoff = min(longest, FIRST_BACKOFF * 2.0 ** min(short_runs - 2, 32)) if short_runs > 1 else 0.0
     return max(delay_of(policy), backoff)

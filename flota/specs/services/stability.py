@@ -44,7 +44,7 @@ class Stability:
         self._since: dict[str, float] = {}
         self._dues: list[float] = []
         # The last progress, and its time.
-        self._picture: object = None
+        self._snapshot: object = None
         self._moved = now
         # Extra time for an update's own delays.
         self._pause = 0.0
@@ -100,14 +100,14 @@ class Stability:
 
     def _check_stalled(self, left: list[tuple[Convergence, Progress]], now: float) -> None:
         # The end of a canary is progress, though no replica shows it yet.
-        picture = [
+        snapshot = [
             (each.service.id, each.service.gate.stage, [(line.place, line.state) for line in progress.lines])
             for each, progress in left
         ]
         # Copying a volume takes as long as it takes; a move that fails changes the note.
         copies = any(MOVES_TO in line.note for _, progress in left for line in progress.lines)
-        if picture != self._picture or not left or copies:
-            self._picture, self._moved = picture, now
+        if snapshot != self._snapshot or not left or copies:
+            self._snapshot, self._moved = snapshot, now
         self._pause = max((each.pause for each, _ in left), default=0.0)
         if self._stall_timeout is not None and left and now - self._moved >= self._stall_timeout + self._pause:
             reasons = "; ".join(f"service {each.service.spec.annotations.name}: {each.standing()}" for each, _ in left)

@@ -10,7 +10,7 @@ from flota.specs.errors import BadValue, SpecError, did_you_mean
 from flota.specs.rules.mounts import ABSOLUTE_SOURCE, ABSOLUTE_TARGET, check_form
 from flota.specs.syntax.pairs import read_pairs, split_fields
 from flota.specs.syntax.units import duration_message, parse_duration, parse_size
-from flota.specs.volumes.copy_rules import MOST_COPIES
+from flota.specs.volumes.copy_rules import MAX_COPIES
 from flota.specs.words import read_word, word, words
 from flota.v1.types_pb2 import Mount, OnLoss
 
@@ -138,7 +138,7 @@ def _set(mount: Mount, key: str, value: str, whole: str) -> None:
             mount.volume_on_loss = read_word(OnLoss, value, "on-loss", whole)
         case "copies":
             if not re.fullmatch("[1-9][0-9]{0,5}", value):
-                raise BadValue(whole, f"copies may be from 1 to {MOST_COPIES}, the home included")
+                raise BadValue(whole, f"copies may be from 1 to {MAX_COPIES}, the home included")
             mount.volume_copies = int(value)
         case "every" | "pause" | "lease":
             getattr(mount, DURATIONS[key]).CopyFrom(duration_message(parse_duration(value)))

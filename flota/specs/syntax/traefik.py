@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from flota.specs.errors import BadValue, SpecError
-from flota.specs.rules.routes import MOST_CONDITIONS, check_condition, check_route, is_host, is_path, route_key
+from flota.specs.rules.routes import MAX_CONDITIONS, check_condition, check_route, is_host, is_path, route_key
 from flota.specs.syntax.ports import port_number
 from flota.specs.syntax.traefik_rules import Alternative, Unknown, parse_rule
 from flota.v1.front_door import BY_SERVER_NAME, LATCH, PORTS, place_of
@@ -301,8 +301,8 @@ def _route(base: HttpRoute, alternative: Alternative) -> HttpRoute | str:
             continue
         if is_own_host and not route.host:
             route.host = condition.value
-        elif len(router.conditions) == MOST_CONDITIONS:
-            router.closed = f"an alternative of its rule has more than {MOST_CONDITIONS} conditions"
+        elif len(router.conditions) == MAX_CONDITIONS:
+            router.closed = f"an alternative of its rule has more than {MAX_CONDITIONS} conditions"
         elif (condition.kind, condition.value, condition.negated) != (RouteCondition.KIND_PATH_PREFIX, "/", False):
             router.conditions.append(condition)
     paths = [one.value.rstrip("/") for one in router.conditions if one.kind in _PATHS and not one.negated]

@@ -16,7 +16,7 @@ from flota.v1.route_order import normal_escapes
 from flota.v1.route_patterns import literal
 from flota.v1.routes_pb2 import RouteCondition
 
-MOST_ALTERNATIVES = 100
+MAX_ALTERNATIVES = 100
 _LONGEST, _DEEPEST = 16384, 30
 _TOKEN = re.compile(r'\s*(?:(&&|\|\||[!(),])|`([^`]*)`|("(?:[^"\\]|\\.)*")|([A-Za-z]+))\s*')
 # A variable in Traefik 2's patterns; no repetition such as {2,3} is one.
@@ -92,8 +92,8 @@ class _Reader:
         return found
 
     def _join(self, left: list[Alternative], right: list[Alternative], both: bool) -> list[Alternative]:
-        if (len(left) * len(right) if both else len(left) + len(right)) > MOST_ALTERNATIVES:
-            raise BadValue(self._rule, f"it has more than {MOST_ALTERNATIVES} alternatives")
+        if (len(left) * len(right) if both else len(left) + len(right)) > MAX_ALTERNATIVES:
+            raise BadValue(self._rule, f"it has more than {MAX_ALTERNATIVES} alternatives")
         return [(*one, *other) for one in left for other in right] if both else left + right
 
     def _one(self, negated: bool, depth: int) -> list[Alternative]:

@@ -21,7 +21,7 @@ def state(status: BackupStatus) -> str:
     return "ok" if status.HasField("last") else "planned"
 
 
-def trouble(status: BackupStatus) -> str:
+def problem(status: BackupStatus) -> str:
     """Why the backups need attention; empty if they do not."""
     if status.error:
         return f"the backup of {subject(status)} failed: {status.error}"

@@ -8,7 +8,7 @@ from flota.specs.volumes.writers import is_only_writer, lasting_volumes
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss
 
-MOST_COPIES = 5
+MAX_COPIES = 5
 # Field, key, and the least and most nanoseconds.
 _DURATIONS = (
     ("volume_copy_every", "every", NANO, 24 * 3600 * NANO),
@@ -25,8 +25,8 @@ def check_copies(mount: Mount) -> None:
             if not least <= (value := nanoseconds_of(getattr(mount, field))) <= most:
                 allowed = f"{key} may be from {format_duration(least)} to {format_duration(most)}"
                 raise SpecError.of(field, key, format_duration(value), allowed)
-    if mount.volume_copies > MOST_COPIES:
-        allowed = f"copies may be from 1 to {MOST_COPIES}, the home included"
+    if mount.volume_copies > MAX_COPIES:
+        allowed = f"copies may be from 1 to {MAX_COPIES}, the home included"
         raise SpecError.of("volume_copies", "copies", mount.volume_copies, allowed)
     if fault := _contradiction(mount):
         raise SpecError("volume_copies", f"mount {mount.target}: {fault}")

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from flota.specs.services.replicas import most_replicas
+from flota.specs.services.replicas import max_replicas
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import Mount, OnLoss, UpdateConfig
@@ -39,7 +39,7 @@ def is_only_writer(spec: ServiceSpec, mount: Mount) -> bool:
     if spec.HasField("replicated_job"):
         job = spec.replicated_job
         return max(job.total_completions, job.max_concurrent) <= 1
-    return most_replicas(spec) <= 1
+    return max_replicas(spec) <= 1
 
 
 def written_alone(spec: ServiceSpec) -> list[Mount]:

@@ -22,7 +22,7 @@ _log = structlog.get_logger("acme")
 _CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
 # Seconds for an order, for any other job, for nodes to know what to answer, and for one node's answer.
 _ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
-_LONGEST_LINE = 1 << 20
+_MAX_LINE = 1 << 20
 # A replaced HAProxy, which lacks the answer, shares the port for a moment: a node must be right so often in a row.
 _IN_A_ROW, _INTERVAL = 6, 0.1
 Message = dict[str, Any]
@@ -127,7 +127,7 @@ async def _client(
     pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     try:
         process = await asyncio.create_subprocess_exec(
-            *_CLIENT, stdin=pipe, stdout=pipe, stderr=nothing, limit=_LONGEST_LINE
+            *_CLIENT, stdin=pipe, stdout=pipe, stderr=nothing, limit=_MAX_LINE
         )
     except OSError as error:
         raise Refused(f"the ACME client does not start: {error}") from None
@@ -169,7 +169,7 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
     """Wait until all nodes answer the challenge, as the server may ask any of them, and once only. Not for ever."""
     cluster = store.cluster
     constraints = cluster.spec.front_door_constraints if cluster is not None else ()
-    silent = {
+    unreachable = {
         node.status.address: node.description.hostname
         for node in store.nodes
         if node.status.state == NodeState.NODE_STATE_READY
@@ -182,13 +182,13 @@ async def _until_answered(store: Store, host: str, path: str, answer: str) -> No
         while right < _IN_A_ROW:
             await asyncio.sleep(_INTERVAL)
             right = right + 1 if (await _ask(address, host, path)).endswith(answer) else 0
-        del silent[address]
+        del unreachable[address]
 
     with suppress(TimeoutError):
         async with asyncio.timeout(_SPREAD):
-            await asyncio.gather(*map(watch, list(silent)))
-    if silent:
-        _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(silent.values()))
+            await asyncio.gather(*map(watch, list(unreachable)))
+    if unreachable:
+        _log.warning("nodes do not answer the ACME server's question yet", nodes=sorted(unreachable.values()))
 
 
 async def _ask(address: str, host: str, path: str) -> str:

@@ -16,7 +16,7 @@ from contextlib import suppress
 
 # Seconds: DNS providers are slow.
 LIMIT = 300.0
-_MOST_WORDS = 1 << 16
+_MAX_WORDS = 1 << 16
 
 
 def variables(text: str) -> dict[str, str]:
@@ -43,8 +43,8 @@ async def run(command: str, action: str, record: str, value: str, environment: M
     try:
         async with asyncio.timeout(LIMIT):
             assert process.stdout is not None
-            while part := await process.stdout.read(_MOST_WORDS):
-                said = (said + part)[-_MOST_WORDS:]
+            while part := await process.stdout.read(_MAX_WORDS):
+                said = (said + part)[-_MAX_WORDS:]
             status = await process.wait()
     except TimeoutError:
         return f"the DNS command {command} {action} has not ended within {LIMIT:.0f} s"

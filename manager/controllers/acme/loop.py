@@ -37,7 +37,7 @@ _SERVER, _CONTACT = "@server", "@contact"
 # The source of a certificate that an earlier release has got from a server that is not known.
 _UNKNOWN = "unknown"
 # Seconds: the longest sleep, as the wall clock may jump; and the wait after a request for advice has failed.
-_LONGEST_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
+_MAX_SLEEP, _ADVICE_RETRY = 600.0, 3600.0
 # Certificates in one job, so that orders need not wait long.
 _ADVICE_BATCH = 50
 
@@ -100,7 +100,7 @@ class CertificateLoop:
                     if wait == 0:
                         continue
                     with suppress(TimeoutError):
-                        async with asyncio.timeout(wait and min(wait, _LONGEST_SLEEP)):
+                        async with asyncio.timeout(wait and min(wait, _MAX_SLEEP)):
                             await changes.next()
 
     async def _round(self) -> float | None:
@@ -172,11 +172,11 @@ class CertificateLoop:
         if failures.keys() != view.cluster.certificate_retries.keys():
             digest = view.settings.digest if view.settings else ""
             steps.append(partial(self._store.update, partial(records.set_failures, failures=failures, digest=digest)))
-        troubles = {host: last.why for host in due if (last := failures.get(host) or failures.get(_SERVER))}
+        problems = {host: last.why for host in due if (last := failures.get(host) or failures.get(_SERVER))}
         steps += [
-            partial(self._store.update, partial(records.tell, service_id=service.id, troubles=troubles))
+            partial(self._store.update, partial(records.tell, service_id=service.id, problems=problems))
             for service in self._store.services
-            if (troubles or service.certificate_troubles) and records.misinformed(service, troubles)
+            if (problems or service.certificate_troubles) and records.misinformed(service, problems)
         ]
         for step in steps:
             await step()

@@ -15,7 +15,7 @@ from flota.v1.objects_pb2 import Service
 from flota.v1.routes_pb2 import HttpRoute
 
 _HOUR, _DAY = 3600.0, 86400.0
-_FIRST_WAIT, _SHORTEST_WAIT, _LONGEST_RETRY_AFTER = 300.0, 5.0, 7 * _DAY
+_FIRST_WAIT, _SHORTEST_WAIT, _MAX_RETRY_AFTER = 300.0, 5.0, 7 * _DAY
 # Attempts per life of a certificate, at least, while its renewal fails: one in three hours for a life of six days.
 _ATTEMPTS = 48
 # Seconds between requests for advice: unless the server says otherwise, and the bounds of that (RFC 9773, 4.3).
@@ -40,7 +40,7 @@ class Failure:
         longest = min(max(self.life / _ATTEMPTS, _SHORTEST_WAIT), _DAY) if self.life else _DAY
         if self.retry_after:
             # A server that keeps asking for a second is still asked less and less often.
-            return self.at + max(min(self.retry_after, _LONGEST_RETRY_AFTER), min(growth, longest))
+            return self.at + max(min(self.retry_after, _MAX_RETRY_AFTER), min(growth, longest))
         return self.at + min(_FIRST_WAIT * growth, longest)
 
 

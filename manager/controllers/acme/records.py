@@ -150,20 +150,20 @@ def show_root(tx: Transaction, root: bytes) -> None:
         tx.update(changed)
 
 
-def misinformed(service: Service, troubles: Mapping[str, str]) -> bool:
-    """Whether the service shows other troubles than those of its hosts."""
-    return dict(service.certificate_troubles) != _troubles_of(service, troubles)
+def misinformed(service: Service, problems: Mapping[str, str]) -> bool:
+    """Whether the service shows other problems than those of its hosts."""
+    return dict(service.certificate_troubles) != _problems_of(service, problems)
 
 
-def tell(tx: Transaction, service_id: str, troubles: Mapping[str, str]) -> None:
-    """Write the troubles of its hosts into the service."""
+def tell(tx: Transaction, service_id: str, problems: Mapping[str, str]) -> None:
+    """Write the problems of its hosts into the service."""
     if (stored := tx.services.get(service_id)) is not None:
         changed = Service()
         changed.CopyFrom(stored)
         changed.certificate_troubles.clear()
-        changed.certificate_troubles.update(_troubles_of(stored, troubles))
+        changed.certificate_troubles.update(_problems_of(stored, problems))
         tx.update(changed)
 
 
-def _troubles_of(service: Service, troubles: Mapping[str, str]) -> dict[str, str]:
-    return {route.host: troubles[route.host] for route in service.spec.routes if troubles.get(route.host)}
+def _problems_of(service: Service, problems: Mapping[str, str]) -> dict[str, str]:
+    return {route.host: problems[route.host] for route in service.spec.routes if problems.get(route.host)}

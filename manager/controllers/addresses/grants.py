@@ -46,7 +46,7 @@ class Grants:
         self._withdrawn: set[Key] = set()
         self._released: set[Key] = set()
         # Until when a node is the last choice.
-        self._silent: dict[str, float] = {}
+        self._unreachable: dict[str, float] = {}
 
     def confirm(self, one: FloatingAddress, now: float) -> bool:
         """The node asks whether it may hold the address for another LEASE."""
@@ -60,7 +60,7 @@ class Grants:
         """The node that had it does not hold it any longer, nor will it by this grant."""
         if _key(one) not in self._withdrawn:
             # The leader had not withdrawn it: the node is stopping.
-            self._silent[one.node_id] = now + _AVOIDED_SECONDS
+            self._unreachable[one.node_id] = now + _AVOIDED_SECONDS
         self._withdrawn.add(_key(one))
         self._released.add(_key(one))
 
@@ -79,7 +79,7 @@ class Grants:
         """
         known = {one.address: one for one in stored}
         self._forget(known.values())
-        self._silent = {id: until for id, until in self._silent.items() if until > now}
+        self._unreachable = {id: until for id, until in self._unreachable.items() if until > now}
         load = Counter(one.node_id for one in known.values())
         result, wakes = [], []
         for address in dict.fromkeys((*known, *wanted)):
@@ -98,7 +98,7 @@ class Grants:
                     wakes.append(ends)
                     continue
                 if _key(one) not in self._released:
-                    self._silent[one.node_id] = now + _AVOIDED_SECONDS
+                    self._unreachable[one.node_id] = now + _AVOIDED_SECONDS
                 load[one.node_id] -= 1
             target = self._choose(fitting, load)
             if target:
@@ -119,7 +119,7 @@ class Grants:
             # No other node could hold it.
             return True
         # One after the other: the next one may not be needed.
-        fairer = not self._withdrawn and target not in self._silent and load[one.node_id] - load[target] > 1
+        fairer = not self._withdrawn and target not in self._unreachable and load[one.node_id] - load[target] > 1
         return fit and now < self._free_at(one) and not fairer
 
     def _free_at(self, one: FloatingAddress) -> float:
@@ -130,7 +130,7 @@ class Grants:
 
     def _choose(self, nodes: Iterable[str], load: Mapping[str, int]) -> str:
         """The best of them, or an empty text."""
-        return min(nodes, key=lambda id: (self._silent.get(id, 0.0), load.get(id, 0), id), default="")
+        return min(nodes, key=lambda id: (self._unreachable.get(id, 0.0), load.get(id, 0), id), default="")
 
     def _forget(self, stored: Iterable[FloatingAddress]) -> None:
         """Forget addresses that are no longer in the store: they never return."""

@@ -16,16 +16,16 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.stack_pb2 import StackRun, StoredRevision
 
 EVERY = 60.0
-# After errors the time between looks doubles up to this many seconds, unless it is longer anyway.
-_LONGEST_BACKOFF = 600.0
-_MOST_DRIFT, _LONGEST_TEXT = 20, 1000
+# After errors the time between polls doubles up to this many seconds, unless it is longer anyway.
+_MAX_BACKOFF = 600.0
+_MAX_DRIFT, _MAX_TEXT = 20, 1000
 
 
 class Step(Enum):
     """What to do for a stack."""
 
     WAIT = auto()
-    LOOK = auto()
+    CHECK = auto()
     # Its rollback was decided, and has no run yet.
     ROLL_BACK = auto()
     # Its run is over, or was never accepted.
@@ -35,16 +35,16 @@ class Step(Enum):
 def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
     """`run` is that of the status, if it exists."""
     if not status.run.id:
-        return Step.LOOK if is_due or status.asked != status.answered else Step.WAIT
+        return Step.CHECK if is_due or status.asked != status.answered else Step.WAIT
     if run is None:
         return Step.ROLL_BACK if status.run.goes_back else Step.CONCLUDE
     return Step.CONCLUDE if run.finished else Step.WAIT
 
 
 def pause(spec: FollowSpec, errors: int) -> float:
-    """Seconds until the next look, after so many in a row that failed."""
+    """Seconds until the next poll, after so many in a row that failed."""
     every = spec.every.ToNanoseconds() / 1e9 or EVERY
-    return max(every, min(every * 2.0 ** min(errors, 10), _LONGEST_BACKOFF))
+    return max(every, min(every * 2.0 ** min(errors, 10), _MAX_BACKOFF))
 
 
 def is_to_deploy(status: FollowStatus, head: str) -> bool:
@@ -61,7 +61,7 @@ def failed(status: FollowStatus, commit: str, why: str, build_output: Iterable[s
     """The commit is not tried again."""
     changed = copy.deepcopy(status)
     changed.ClearField("run")
-    changed.failed_commit, changed.failure, changed.error = commit, why[:_LONGEST_TEXT], ""
+    changed.failed_commit, changed.failure, changed.error = commit, why[:_MAX_TEXT], ""
     changed.build_output[:] = build_output
     return changed
 
@@ -76,7 +76,7 @@ def concluded(status: FollowStatus, run: StackRun | None, revision: int, rollbac
     elif own.goes_back:
         changed.drift_checked = ""
         if run.failure:
-            changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_LONGEST_TEXT]
+            changed.failure = f"{status.failure}; going back failed: {run.failure}".lstrip("; ")[:_MAX_TEXT]
         elif own.revision == status.revision:
             changed.revision = revision or status.revision
     elif run.failure:
@@ -106,10 +106,10 @@ def drift_of(plan: Plan) -> list[str]:
     for step in plan.changes:
         if step.action != "change":
             word = {"create": "was removed", "remove": "was added"}.get(step.action, f"differs: {step.note}")
-            lines.append(f"{step.kind} {step.name} {word}"[:_LONGEST_TEXT])
+            lines.append(f"{step.kind} {step.name} {word}"[:_MAX_TEXT])
         elif keys := [one.key for one in step.changes if one.is_of_compose]:
-            lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}"[:_LONGEST_TEXT])
-    return lines[:_MOST_DRIFT]
+            lines.append(f"{step.kind} {step.name} has another {', '.join(keys)}"[:_MAX_TEXT])
+    return lines[:_MAX_DRIFT]
 
 
 def keeps_digest(image: str, stored: ServiceSpec) -> bool:

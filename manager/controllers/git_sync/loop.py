@@ -10,7 +10,7 @@ from flota.base.background import TaskGroup
 from flota.manager.clock import seconds
 from flota.manager.controllers.git_sync import decisions
 from flota.manager.controllers.git_sync.repository import Repositories
-from flota.manager.controllers.git_sync.syncer import Follower
+from flota.manager.controllers.git_sync.syncer import StackSyncer
 from flota.manager.controllers.stacks import lock
 from flota.manager.operations import Operations
 from flota.manager.store import Event
@@ -36,7 +36,7 @@ class FollowedStacks(WatchLoop, Collector):
         self._operations, self.repositories = operations, repositories
         # Which runs a client is waiting for.
         self._watchers = watchers
-        self._followers: dict[str, tuple[Follower, asyncio.Task[None]]] = {}
+        self._followers: dict[str, tuple[StackSyncer, asyncio.Task[None]]] = {}
 
     async def run(self) -> None:
         """Runs until cancelled."""
@@ -49,7 +49,7 @@ class FollowedStacks(WatchLoop, Collector):
             REGISTRY.unregister(self)
             self._followers.clear()
 
-    def look_soon(self, stack: FollowedStack) -> None:
+    def poll_soon(self, stack: FollowedStack) -> None:
         """For a webhook."""
         if stack.id in self._followers:
             self._followers[stack.id][0].wake(_GATHER)
@@ -65,14 +65,14 @@ class FollowedStacks(WatchLoop, Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Called in the thread that answers /metrics."""
-        looked = GaugeMetricFamily(
+        polled = GaugeMetricFamily(
             "flota_stack_git_last_look_timestamp_seconds", "When a followed repository last answered.", labels=["stack"]
         )
         state = GaugeMetricFamily("flota_stack_git_state", "1 for a followed stack's state.", labels=["stack", "state"])
         for stack in filter(None, map(self._store.followed_stacks.get, list(self._followers))):
-            looked.add_metric([stack.name], self.looked_at(stack))
+            polled.add_metric([stack.name], self.looked_at(stack))
             state.add_metric([stack.name, state_of(stack.status)[0]], 1)
-        yield from (looked, state)
+        yield from (polled, state)
 
     def _begin(self) -> Iterator[None]:
         for id in [*self._followers, *(stack.id for stack in self._store.followed_stacks)]:
@@ -95,7 +95,7 @@ class FollowedStacks(WatchLoop, Collector):
             self._followers[id][0].wake()
         else:
             first = self._clock.now() + self._operations.rng.uniform(0, min(_SPREAD, decisions.pause(stack.spec, 0)))
-            follower = Follower(self._operations, self.repositories, self._watchers, id, first)
+            follower = StackSyncer(self._operations, self.repositories, self._watchers, id, first)
             self._followers[id] = follower, self._group.create_task(follower.run(), name=f"follower of {stack.name}")
 
     def _is_due(self) -> bool:

@@ -11,9 +11,9 @@ from pathlib import Path
 from flota.base import git, programs
 from flota.v1.following_pb2 import FollowSpec, ReadCommitRequest, ReadCommitResponse
 
-# Seconds for a look, and for fetching and building a commit; and how many of each go on at once.
-_LOOK_LIMIT, _READ_LIMIT = 30.0, 3000.0
-_LOOKS, _READS = 16, 2
+# Seconds for a poll, and for fetching and building a commit; and how many of each go on at once.
+_POLL_TIMEOUT, _READ_LIMIT = 30.0, 3000.0
+_MAX_POLLS, _READS = 16, 2
 
 
 class Repositories:
@@ -21,7 +21,7 @@ class Repositories:
 
     def __init__(self, on_disk: Path, in_memory: Path, socket: Path) -> None:
         self._on_disk, self._in_memory, self._socket = on_disk, in_memory, socket
-        self._looks, self._reads = asyncio.Semaphore(_LOOKS), asyncio.Semaphore(_READS)
+        self._polls, self._reads = asyncio.Semaphore(_MAX_POLLS), asyncio.Semaphore(_READS)
 
     async def clear(self) -> None:
         """Remove what a manager that was killed has left."""
@@ -30,9 +30,9 @@ class Repositories:
 
     async def head(self, spec: FollowSpec, credentials: bytes) -> tuple[str, str]:
         """The branch's commit, and the server's key for SSH. Raises GitError, OSError."""
-        async with self._looks, _folder_in(self._in_memory) as private:
+        async with self._polls, _folder_in(self._in_memory) as private:
             remote = git.Remote(spec.url, credentials, spec.known_hosts, private)
-            return await remote.head(spec.branch, _LOOK_LIMIT), remote.known_hosts
+            return await remote.head(spec.branch, _POLL_TIMEOUT), remote.known_hosts
 
     async def read(self, request: ReadCommitRequest) -> ReadCommitResponse:
         """Raises GitError, OSError."""

@@ -31,10 +31,10 @@ from flota.v1.ids import new_id
 from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
 
 _log = structlog.get_logger("following")
-# Seconds: without progress until a deploy has failed; between writes of the last look's time; before a retry.
-_STALL, _STORE_LOOKS, _RETRY = 900, 600.0, 2.0
+# Seconds: without progress until a deploy has failed; between writes of the last poll's time; before a retry.
+_STALL, _STORE_POLLS, _RETRY = 900, 600.0, 2.0
 # So many passing errors in a row are shown, and lead to longer waits.
-_PATIENCE, _LONGEST_RETRY = 3, 300.0
+_TIMEOUT, _MAX_RETRY = 3, 300.0
 _PASSING = (Unavailable, OutOfSequence, DeadlineExceeded, ResourceExhausted, StoreError)
 
 
@@ -42,7 +42,7 @@ class _Superseded(Exception):
     """A user has changed what the stack follows, or ended that."""
 
 
-class Follower:
+class StackSyncer:
     """`run` it, and `wake` it when its stack or one of that's runs has changed."""
 
     def __init__(
@@ -56,10 +56,10 @@ class Follower:
         # When the repository last answered this leader.
         self.looked_at = 0.0
 
-    def wake(self, look_within: float | None = None) -> None:
+    def wake(self, poll_within: float | None = None) -> None:
         """Decide anew; and look at the repository in so many seconds at the latest."""
-        if look_within is not None:
-            self._due = min(self._due, self._clock.now() + look_within)
+        if poll_within is not None:
+            self._due = min(self._due, self._clock.now() + poll_within)
         self._woken.set()
 
     async def run(self) -> None:
@@ -77,16 +77,16 @@ class Follower:
     async def _wait_after(self, stack: FollowedStack, error: str) -> None:
         """What does not pass, such as a silent registry of signatures, must not make it fetch every few seconds."""
         self._hindered += 1
-        if self._hindered >= _PATIENCE:
+        if self._hindered >= _TIMEOUT:
             with suppress(_Superseded, *_PASSING):
-                await self._write(stack, lambda status: self._looked(status, stack.status.asked, error))
-        await asyncio.sleep(min(_RETRY * 2.0 ** min(max(self._hindered - _PATIENCE, 0), 10), _LONGEST_RETRY))
+                await self._write(stack, lambda status: self._polled(status, stack.status.asked, error))
+        await asyncio.sleep(min(_RETRY * 2.0 ** min(max(self._hindered - _TIMEOUT, 0), 10), _MAX_RETRY))
 
     async def _step(self, stack: FollowedStack) -> None:
         run = self._store.stack_runs.get(stack.status.run.id)
         match decisions.decide(stack.status, run, self._due <= self._clock.now()):
-            case Step.LOOK:
-                await self._look(stack)
+            case Step.CHECK:
+                await self._poll(stack)
             case Step.ROLL_BACK:
                 await self._roll_back(stack)
             case Step.CONCLUDE:
@@ -96,7 +96,7 @@ class Follower:
                     async with asyncio.timeout(None if run is not None else self._due - self._clock.now()):
                         await self._woken.wait()
 
-    async def _look(self, stack: FollowedStack) -> None:
+    async def _poll(self, stack: FollowedStack) -> None:
         # A webhook that comes meanwhile makes it earlier.
         self._due, error = self._clock.now() + decisions.pause(stack.spec, 0), ""
         try:
@@ -117,12 +117,12 @@ class Follower:
         self._errors, self._hindered = self._errors + 1 if error else 0, 0
         if error:
             self._due = self._clock.now() + decisions.pause(stack.spec, self._errors)
-        await self._write(stack, lambda status: self._looked(status, stack.status.asked, error))
+        await self._write(stack, lambda status: self._polled(status, stack.status.asked, error))
 
-    def _looked(self, status: FollowStatus, asked: int, error: str) -> FollowStatus:
+    def _polled(self, status: FollowStatus, asked: int, error: str) -> FollowStatus:
         changed = copy.deepcopy(status)
         changed.answered, changed.error = asked, error
-        if self.looked_at and (changed != status or self.looked_at - seconds(status.looked_at) > _STORE_LOOKS):
+        if self.looked_at and (changed != status or self.looked_at - seconds(status.looked_at) > _STORE_POLLS):
             changed.looked_at.CopyFrom(timestamp(self.looked_at))
         return changed
 

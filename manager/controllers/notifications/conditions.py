@@ -91,8 +91,8 @@ async def short_services(store: Store, now: float) -> AsyncIterator[Condition]:
         if status.running_tasks < wanted and not service.spec.HasField("global"):
             wanted -= sum(has_done_its_work(service, task) for task in at_rest(service, tasks).values())
         if status.running_tasks < wanted:
-            troubled = (task for task in tasks if task.status.error and not serves(task))
-            last = max(troubled, key=lambda task: task.meta.version.index, default=None)
+            affected = (task for task in tasks if task.status.error and not serves(task))
+            last = max(affected, key=lambda task: task.meta.version.index, default=None)
             why = f"waits for {service.waits_for}" if service.waits_for else reason(last) if last is not None else ""
             text = f"service {service.spec.annotations.name} has {status.running_tasks} of {wanted} replicas"
             # An update takes replicas away by design, and ends with a verdict of its own. A canary takes none.
@@ -145,7 +145,7 @@ async def failed_runs(store: Store, now: float) -> AsyncIterator[Condition]:
         if not is_job(service) or service.spec.stopped:
             continue
         if is_scheduled(service):
-            text = _run_trouble(service, now)
+            text = _run_problem(service, now)
         else:
             failed = given_up(service, store.tasks.by("service", service.id))
             text = f"job {service.spec.annotations.name} failed: {reason(failed[0])}" if failed else ""
@@ -157,7 +157,7 @@ async def failed_runs(store: Store, now: float) -> AsyncIterator[Condition]:
             yield Condition(service.id, unknown=True)
 
 
-def _run_trouble(service: Service, now: float) -> str:
+def _run_problem(service: Service, now: float) -> str:
     status, name = service.schedule_status, service.spec.annotations.name
     last = last_result(status)
     if last is not None and last.state == JobRun.STATE_MISSED and status.HasField("active"):
@@ -177,7 +177,7 @@ def _run_trouble(service: Service, now: float) -> str:
 async def failed_backups(store: Store, now: float) -> AsyncIterator[Condition]:
     """Failed or overdue, of volumes and of the swarm, until one succeeds."""
     async for status in each(store.backup_statuses):
-        if text := backup_status.trouble(status):
+        if text := backup_status.problem(status):
             yield Condition(status.id, text)
 
 
@@ -223,7 +223,7 @@ CHECKS: dict[str, Check] = {
 }
 
 
-async def look(store: Store, now: float, topics: Collection[str], with_muted: bool = False) -> dict[str, Condition]:
+async def poll(store: Store, now: float, topics: Collection[str], with_muted: bool = False) -> dict[str, Condition]:
     """The conditions of these topics, by TOPIC/SUBJECT. `with_muted`: also of services with `--notify off`."""
     found: dict[str, Condition] = {}
     for topic, check in CHECKS.items():

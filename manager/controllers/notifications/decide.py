@@ -19,10 +19,10 @@ OVER_AFTER = 30.0
 GATHER = 2.0
 # At most BURST messages at once, and then one every PERIOD seconds. What waits meanwhile goes into one message.
 BURST, PERIOD = 10, 300.0
-FIRST_RETRY, LONGEST_RETRY = 5.0, 600.0
+FIRST_RETRY, MAX_RETRY = 5.0, 600.0
 # Alerts of one topic, and notices in the outbox: a notifier must fit into a Raft entry many times over.
-MOST_ALERTS, MOST_NOTICES = 100, 200
-_LINES, _LONGEST_TEXT = 20, 300
+MAX_ALERTS, MAX_NOTICES = 100, 200
+_LINES, _MAX_TEXT = 20, 300
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ def decide(stored: Notifier, conditions: Mapping[str, Condition], now: float) ->
 
 
 def _selected(notifier: Notifier, conditions: Mapping[str, Condition]) -> dict[str, Condition]:
-    """Those of its topics. Beyond MOST_ALERTS of a topic, one condition stands for the rest."""
+    """Those of its topics. Beyond MAX_ALERTS of a topic, one condition stands for the rest."""
     selected = {key: condition for key, condition in conditions.items() if key in notifier.alerts}
     counts = Counter(key.partition("/")[0] for key in notifier.alerts)
     for key, condition in conditions.items():
@@ -61,11 +61,11 @@ def _selected(notifier: Notifier, conditions: Mapping[str, Condition]) -> dict[s
         if key in selected or condition.unknown or (notifier.topics and topic not in notifier.topics):
             continue
         counts[topic] += 1
-        if counts[topic] <= MOST_ALERTS:
+        if counts[topic] <= MAX_ALERTS:
             selected[key] = condition
         else:
             selected[f"{topic}/"] = Condition(
-                "", f"more than {MOST_ALERTS} alerts of the topic {topic}", condition.after
+                "", f"more than {MAX_ALERTS} alerts of the topic {topic}", condition.after
             )
     return selected
 
@@ -79,7 +79,7 @@ def _present(notifier: Notifier, key: str, condition: Condition, now: float) -> 
         return math.inf
     if condition.after and (due := seconds(alert.since) + condition.after) > now:
         return due
-    alert.reported, alert.text = True, " ".join(condition.text.split())[:_LONGEST_TEXT]
+    alert.reported, alert.text = True, " ".join(condition.text.split())[:_MAX_TEXT]
     _post(notifier, alert.text, now, over=False)
     return math.inf
 
@@ -100,7 +100,7 @@ def _absent(notifier: Notifier, key: str, now: float) -> float:
 def _post(notifier: Notifier, text: str, now: float, over: bool) -> None:
     notifier.last_notice += 1
     notifier.outbox.add(number=notifier.last_notice, at=timestamp(now), text=text, over=over)
-    if len(notifier.outbox) > MOST_NOTICES:
+    if len(notifier.outbox) > MAX_NOTICES:
         del notifier.outbox[0]
         notifier.dropped += 1
 
@@ -109,7 +109,7 @@ def send_at(notifier: Notifier) -> float:
     """When the outbox is to be sent (wall seconds); infinite if it is empty."""
     if not notifier.outbox:
         return math.inf
-    retry = min(LONGEST_RETRY, FIRST_RETRY * 2.0 ** min(notifier.failures - 1, 10))
+    retry = min(MAX_RETRY, FIRST_RETRY * 2.0 ** min(notifier.failures - 1, 10))
     return max(
         seconds(notifier.outbox[0].at) + GATHER,
         seconds(notifier.paid_until) - (BURST - 1) * PERIOD,
@@ -132,7 +132,7 @@ def after_delivery(stored: Notifier, sent: Notifier, error: str, now: float) -> 
     """`sent`: the notifier as it was when its message was made. Notices that came since stay."""
     notifier = Notifier()
     notifier.CopyFrom(stored)
-    notifier.error = error[:_LONGEST_TEXT]
+    notifier.error = error[:_MAX_TEXT]
     if error:
         notifier.failures += 1
         notifier.failed_at.CopyFrom(timestamp(now))

@@ -24,7 +24,7 @@ from flota.v1.notifications_pb2 import Notifier
 
 _log = structlog.get_logger("notifications")
 MESSAGES = Counter("flota_notifications_total", "Messages to notifiers: sent or failed.", ["notifier", "result"])
-# Seconds between looks at the swarm: at least, and at most (certificates end without a change of the store).
+# Seconds between checks of the swarm: at least, and at most (certificates end without a change of the store).
 _PAUSE, _PERIOD = 1.0, 60.0
 # A look at a large swarm takes a while; the pause after it is so many times as long.
 _REST = 20
@@ -59,7 +59,7 @@ class Notifications:
         changes.take()
         began = self._clock.now()
         topics = {topic for notifier in self._store.notifiers for topic in notifier.topics or conditions.CHECKS}
-        found = await conditions.look(self._store, began, topics)
+        found = await conditions.poll(self._store, began, topics)
         pause = min(_PERIOD, max(_PAUSE, (self._clock.now() - began) * _REST))
         wake_at = began + _PERIOD
         for notifier in self._store.notifiers:

@@ -14,7 +14,7 @@ from urllib.parse import unquote
 import apprise
 
 # Seconds; the manager gives up earlier.
-_LONGEST_LIFE = 90
+_MAX_LIFE = 90
 
 
 class _Reasons(logging.Handler):
@@ -56,7 +56,7 @@ def answer(job: dict[str, str]) -> str:
 
 def main() -> None:
     # It ends by itself if the manager has died meanwhile.
-    signal.alarm(_LONGEST_LIFE)
+    signal.alarm(_MAX_LIFE)
     job = json.load(sys.stdin)
     print(json.dumps({"error": without_secrets(answer(job), job["url"])[:1000]}))
 

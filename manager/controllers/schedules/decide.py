@@ -51,7 +51,7 @@ def decide(stored: Service, tables: ReadTables, now: float, found_by: float = 0.
     try:
         _follow_zone_and_clock(service, tables, now)
         if _due_at(status, found_by) <= now:
-            _take_instant(service, now, refusal)
+            _take_scheduled_time(service, now, refusal)
     except BadValue as error:
         runs.pass_over(status, JobRun.STATE_REFUSED, int(now), error.of("schedule"))
         status.next_at.seconds = int(now) + CATCH_UP_SECONDS
@@ -96,7 +96,7 @@ def _watch_active(service: Service, tables: ReadTables, now: float, found_by: fl
     if ends_at <= now:
         runs.end_run(status, JobRun.STATE_TIMED_OUT, now, f"stopped at its time limit of {format_duration(limit)}")
         return math.inf
-    return min(ends_at, outcome.look_at)
+    return min(ends_at, outcome.examine)
 
 
 def _follow_zone_and_clock(service: Service, tables: ReadTables, now: float) -> None:
@@ -109,7 +109,7 @@ def _follow_zone_and_clock(service: Service, tables: ReadTables, now: float) -> 
         runs.plan_from(service, now)
 
 
-def _take_instant(service: Service, now: float, refusal: str) -> None:
+def _take_scheduled_time(service: Service, now: float, refusal: str) -> None:
     """Only the newest instant that is due gets a run."""
     status, cron, schedule = service.schedule_status, runs.cron_of(service), schedule_of(service)
     first, after = status.next_at.seconds, seconds(status.planned_until)

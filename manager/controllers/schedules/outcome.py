@@ -16,11 +16,11 @@ from flota.specs.services.convergence import reason
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
 from flota.v1.specs_pb2 import TaskSpec
-from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import TaskState
 
-# Seconds for which a run waits for a task on a silent node that got no stand-in: it may well be working.
-SILENCE = 300.0
+# Seconds for which a run waits for a task on an unreachable node that got no replacement task: it may well be working.
+UNREACHABLE_TIMEOUT = 300.0
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class Outcome:
     message: str = ""
     exit_code: int = 0
     # While it is running: when to look again even if no task or node changes.
-    look_at: float = math.inf
+    examine: float = math.inf
 
 
 def outcome_of(service: Service, tables: ReadTables, now: float) -> Outcome:
@@ -54,7 +54,7 @@ def outcome_of(service: Service, tables: ReadTables, now: float) -> Outcome:
         return Outcome(JobRun.STATE_SUCCEEDED)
     until = max(_may_work_until(task, tables) for slot in failed for task in slot.tasks)
     if until > now:
-        return Outcome(look_at=until)
+        return Outcome(examine=until)
     return _failure(failed[0].newest, tables, f"{len(failed)} of {len(slots)} tasks: " if len(slots) > 1 else "")
 
 
@@ -78,8 +78,8 @@ def _only_waits(tasks: Sequence[Task]) -> bool:
 
 def _may_work_until(task: Task, tables: ReadTables) -> float:
     node = tables.nodes.get(task.node_id)
-    may_work = is_set_aside(task) and not is_terminal(task) and (is_away(node) or is_heard(node))
-    return seconds(task.meta.updated_at) + SILENCE if may_work else 0.0
+    may_work = is_presumed_lost(task) and not is_terminal(task) and (is_away(node) or is_heard(node))
+    return seconds(task.meta.updated_at) + UNREACHABLE_TIMEOUT if may_work else 0.0
 
 
 def _failure(task: Task, tables: ReadTables, prefix: str) -> Outcome:

@@ -28,7 +28,7 @@ from flota.v1.stack_pb2 import DeployInput, RunOptions, Stack, StackBatch, Stack
 
 # The limit of a batch, unless one change alone is larger; a Raft entry may have 1.5 MB.
 _BATCH_BYTES = 1 << 20
-_LONGEST_TEXT = 1000
+_MAX_TEXT = 1000
 
 
 @dataclass
@@ -189,4 +189,4 @@ def _in_batches(changes: Sequence[StackChange]) -> Iterator[list[StackChange]]:
 
 
 def _text(given: str) -> str:
-    return one_line(given[:_LONGEST_TEXT])
+    return one_line(given[:_MAX_TEXT])

@@ -26,7 +26,7 @@ _PROOF = 2
 RETURN_WITHIN, RESTART_WITHIN = 5.0, 30.0
 # Seconds for which a claim or a clone is remembered after it was last heard of. Clones report every three.
 _REMEMBERED = 12.0
-_MOST_PER_NODE = 16
+_MAX_PER_NODE = 16
 # Seconds in which a machine that has lost its node to a clone takes it back.
 BACK_WITHIN = 24 * 3600.0
 
@@ -60,7 +60,7 @@ def note_machine(node: Node, told: NodeDescription, wall: float) -> None:
         lost.got_at.CopyFrom(formers[places[-1]].lost_at)
         node.displaced_machine.CopyFrom(lost)
         del formers[places[0] :]
-    elif len(formers) < _MOST_PER_NODE:
+    elif len(formers) < _MAX_PER_NODE:
         formers.append(lost)
     if told.confirmed_at > node.description.confirmed_at:
         formers.clear()
@@ -156,7 +156,7 @@ class Clones:
     def report(self, node_id: str, address: str, now: float) -> None:
         """A clone of the node runs at this address."""
         clones = self._contest(node_id, now).clones
-        if address in clones or len(clones) < _MOST_PER_NODE:
+        if address in clones or len(clones) < _MAX_PER_NODE:
             clones[address] = now
 
     def of(self, node_id: str, now: float) -> list[str]:
@@ -172,7 +172,7 @@ class Clones:
         claim = claims.get(claimant)
         if claim is None or claim.rival is not live:
             claim = _Claim(now, now, live, live.heartbeats if live is not None else 0)
-            if claimant in claims or len(claims) < _MOST_PER_NODE:
+            if claimant in claims or len(claims) < _MAX_PER_NODE:
                 claims[claimant] = claim
         claim.last = now
         return claim

@@ -25,7 +25,7 @@ from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 _log = structlog.get_logger("dispatcher")
 # Seconds after its join in which a node may take another's place, and is told of its namesakes.
 _NEW = 600.0
-_MOST_TOLD = 5
+_MAX_TOLD = 5
 
 
 def is_new(node: Node, now: float) -> bool:
@@ -99,7 +99,7 @@ class Namesakes:
         if node is None or not is_new(node, self._now()):
             return []
         await self._settle(node.description.hostname)
-        others = namesakes(node, self._store)[:_MOST_TOLD]
+        others = namesakes(node, self._store)[:_MAX_TOLD]
         return [Peer(node_id=other.id, address=other.status.address) for other in others]
 
     def went_down(self, node: Node) -> None:

@@ -16,9 +16,9 @@ from flota.v1.platforms import normal_architecture
 # The feature level from which on services may call images by their ids.
 IDS_SINCE = 3
 # Nodes that one is told to ask.
-MOST_HOLDERS = 5
+MAX_HOLDERS = 5
 # Images of one node.
-MOST_IMAGES = 2_000
+MAX_IMAGES = 2_000
 # Characters of a layer's digest.
 _DIGEST = 71
 
@@ -51,7 +51,7 @@ class ImageHolders:
 
     def put(self, node_id: str, held: HeldImages) -> None:
         """All that a node has, in the place of what it had."""
-        del held.images[MOST_IMAGES:]
+        del held.images[MAX_IMAGES:]
         self._forget(node_id)
         self._told[node_id] = held
         self.changes += 1
@@ -104,7 +104,7 @@ class ImageHolders:
         is_meant = self.means(name.digest or str(name), image_id)
         having = self._holders(self._by_id.get(image_id, set()) - {asking}) if is_meant else []
         order = chain(islice(earlier, 1), (one.node_id for one in having[:2]), earlier)
-        return list(islice(self._reachable(order), MOST_HOLDERS))
+        return list(islice(self._reachable(order), MAX_HOLDERS))
 
     def means(self, reference: str, image_id: str) -> bool:
         """Whether an id, a digest or a name with its tag stands for an image, on any platform."""
@@ -131,7 +131,7 @@ class ImageHolders:
         # In an order that is the same for the same chance.
         candidates = sorted(nodes)
         self._rng.shuffle(candidates)
-        return list(islice(self._reachable(candidates), MOST_HOLDERS))
+        return list(islice(self._reachable(candidates), MAX_HOLDERS))
 
     def _reachable(self, nodes: Iterable[str]) -> Iterator[Holder]:
         seen = set()

@@ -8,7 +8,7 @@ each other. Claims are never withdrawn: a node that has given up or removed the 
 from collections.abc import Iterator
 
 # Claims of all layers together; the layers that were claimed longest ago are forgotten.
-MOST_CLAIMS = 100_000
+MAX_CLAIMS = 100_000
 
 
 class LayerClaims:
@@ -25,7 +25,7 @@ class LayerClaims:
         if node_id not in nodes:
             nodes.append(node_id)
             self._count += 1
-        while self._count > MOST_CLAIMS:
+        while self._count > MAX_CLAIMS:
             self._count -= len(self._claims.pop(next(iter(self._claims))))
         return _earlier(nodes, nodes.index(node_id))
 

@@ -44,7 +44,7 @@ class OnlyCopies:
 
 
 def _of(service: Service, found: Mapping[str, str], away: set[str]) -> dict[str, str]:
-    # The trouble is not over when the node that has the image is gone, too.
+    # The problem is not over when the node that has the image is gone, too.
     known = {image: node for image, node in service.only_copies.items() if node in away} | dict(found)
     images = {*images_of(service.spec.task), *images_of(service.previous_spec.task)}
     return {image: known[image] for image in images if image in known}

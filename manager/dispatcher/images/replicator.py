@@ -48,7 +48,7 @@ class _Wanted:
     names: set[str] = field(default_factory=set)
 
 
-class ImageKeeper:
+class ImageReplicator:
     """A loop of the leader. `holders` is None until the dispatcher leads."""
 
     name = "image keeper"

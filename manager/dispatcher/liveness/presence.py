@@ -6,8 +6,9 @@
                    minutes if it announced a restart
     DOWN           its heartbeats have run out, or it ended its session
 
-Traffic avoids a node that is DOWN. Its tasks get stand-ins later (`loss`) if this leader is new or suspects itself
-(suspicion.py). Only changes of state are reported (`changed`); a heartbeat moves a deadline in memory and nothing else.
+Traffic avoids a node that is DOWN. Its tasks get replacement tasks later (`loss`) if this leader is new or suspects
+itself (suspicion.py). Only changes of state are reported (`changed`); a heartbeat moves a deadline in memory and
+nothing else.
 
 Replacing the tasks of a lost node slows managers down, and to a slow manager nodes look lost. To break this feedback
 loop, no node is DOWN because a manager is slow:
@@ -43,7 +44,7 @@ UNKNOWN_GRACE = 2 * GRACE
 RESTART_WITHIN = 300.0
 # Seconds in which an operator tells the nodes where the managers are, when all of these have new addresses.
 TOLD_WITHIN = 300.0
-# Seconds between two counts of the silent nodes.
+# Seconds between two counts of the unreachable nodes.
 _COUNT_EVERY = 0.25
 # Seconds between any two nodes' heartbeats, at least: 250 a second are an eighth of a core, and enough.
 SPACING = 0.004
@@ -56,7 +57,7 @@ _LATEST = 20.0
 # So many missing nodes, and this part of all, are many; as many may be DOWN within a second.
 MANY, MANY_PART = 10, 1 / 20
 # Seconds for which nodes are waited for, at most, because others are coming back.
-LONGEST_RETURN = 60.0
+MAX_RETURN = 60.0
 # Part of the period by which a node's next heartbeat is asked for earlier or later than the others'.
 JITTER = 0.1
 # A node may open so many sessions within so many seconds.
@@ -71,7 +72,7 @@ class Loss(NamedTuple):
     """Of a node that is DOWN because it is silent."""
 
     silent_since: float
-    # Its tasks get no stand-ins before; -inf = their services decide alone.
+    # Its tasks get no replacement tasks before; -inf = their services decide alone.
     replace_after: float
     # Whether the fault is the node's own, as far as this leader can tell.
     counts: bool
@@ -94,7 +95,8 @@ class _Node:
     quiet: float = -math.inf
     restarts: bool = False
     loss: Loss | None = None
-    # Its turn to be given up, if it fell silent together with most others; and whether it had a second chance since.
+    # Its turn to be given up, if it became unreachable together with most others; and whether it had a second chance
+    # since.
     turn: float | None = None
     second_chance: bool = False
 
@@ -131,8 +133,8 @@ class Presence:
         self._told_by = -math.inf
         # Nodes that have a turn, whether a node has returned since they were looked at, and the last count.
         self._doubted: dict[str, _Node] = {}
-        self._doubted_returned, self._looked_at_doubted = False, -math.inf
-        self._counted, self._most_are_silent = -math.inf, False
+        self._doubted_returned, self._checked_doubted_at = False, -math.inf
+        self._counted, self._most_are_unreachable = -math.inf, False
 
     @property
     def period(self) -> float:
@@ -165,7 +167,9 @@ class Presence:
         self._put(session.node_id, node, now + RESTART_WITHIN)
 
     def wait_for_unheard(self, until: float) -> None:
-        """Nodes that this leader has not heard of cannot know where it is: they get no stand-ins before `until`."""
+        """Nodes that this leader has not heard of cannot know where it is: they get no replacement tasks before
+        `until`.
+        """
         self._told_by = until
         for node_id, node in self._nodes.items():
             if node.loss is not None and node.expected > -math.inf and node.loss.replace_after < until:
@@ -268,8 +272,8 @@ class Presence:
             self._move(session.node_id, node, NodeState.NODE_STATE_DISCONNECTED, "its connection broke")
 
     def silent(self, node_id: str, seconds: float, now: float) -> None:
-        """A manager's connection to the node has been silent for so long: DOWN as after three heartbeats of a small
-        cluster, unless it has come another way."""
+        """A manager's connection to the node has been unreachable for so long: DOWN as after three heartbeats of a
+        small cluster, unless it has come another way."""
         node = self._nodes.get(node_id)
         if node is None or node.session is None or node.heard > now - seconds + _ON_ITS_WAY:
             return
@@ -286,7 +290,7 @@ class Presence:
         ended = []
         if now >= self._managers_due:
             self._hurry_managers(now)
-        if self._doubted_returned and now >= self._looked_at_doubted + _COUNT_EVERY:
+        if self._doubted_returned and now >= self._checked_doubted_at + _COUNT_EVERY:
             self._end_suspicion(now)
         while self._alarms and self._alarms[0][0] <= now:
             at, node_id = heapq.heappop(self._alarms)
@@ -336,7 +340,7 @@ class Presence:
         seen_to_fail = is_new and node_id in self._unreachable()
         if is_new:
             replace_after = node.expected + (UNKNOWN_GRACE * self.asked_period if seen_to_fail else LEADER_FOUND_WITHIN)
-        if not node.restarts and not seen_to_fail and self._are_most_silent(now):
+        if not node.restarts and not seen_to_fail and self._are_most_unreachable(now):
             if node.turn is None:
                 node.turn = self._suspicion.next_turn(now, len(self._nodes))
             self._doubted[node_id] = node
@@ -351,24 +355,24 @@ class Presence:
         node.loss, node.deadline = Loss(max(node.heard, node.quiet, node.expected), replace_after, counts), now
         self._down(node_id, node, reason)
 
-    def _are_most_silent(self, now: float) -> bool:
+    def _are_most_unreachable(self, now: float) -> bool:
         """Also counts nodes that are about to be DOWN, so that the first one is judged like the last."""
         if now >= self._counted + _COUNT_EVERY:
-            silent = answering = 0
+            unreachable = answering = 0
             for node_id, node in self._nodes.items():
                 if node_id == self._own_node_id or node.restarts:
                     continue
                 if node.state == NodeState.NODE_STATE_DOWN:
-                    silent += node.loss is not None and node.deadline > now - AT_ONCE
+                    unreachable += node.loss is not None and node.deadline > now - AT_ONCE
                 elif _is_missing(node) or _is_overdue(node, now):
-                    silent += 1
+                    unreachable += 1
                 else:
                     answering += 1
-            self._counted, self._most_are_silent = now, is_most(silent, answering)
-        return self._most_are_silent
+            self._counted, self._most_are_unreachable = now, is_most(unreachable, answering)
+        return self._most_are_unreachable
 
     def _expect_doubted(self, now: float) -> None:
-        """A worker that has run all the time is back: so may be those that fell silent with it, in a moment.
+        """A worker that has run all the time is back: so may be those that became unreachable with it, in a moment.
 
         They are UNKNOWN, as to a new leader, before the first one is told to avoid their tasks. Once for each.
         """
@@ -380,7 +384,7 @@ class Presence:
 
     def _end_suspicion(self, now: float) -> None:
         """If most nodes answer again, the others need not wait for their turn."""
-        self._doubted_returned, self._looked_at_doubted = False, now
+        self._doubted_returned, self._checked_doubted_at = False, now
         if is_most(len(self._doubted), self.ready - (self.state(self._own_node_id) == NodeState.NODE_STATE_READY)):
             return
         self._suspicion.end()
@@ -401,7 +405,7 @@ class Presence:
             # All that are missing may be waiting for their turn.
             until += self.accepting * self.missing
             if self._is_mass_return(now):
-                until = max(until, min(self._came + GRACE * self.asked_period, until + LONGEST_RETURN))
+                until = max(until, min(self._came + GRACE * self.asked_period, until + MAX_RETURN))
         while self._lost and self._lost[0] <= now - 1:
             self._lost.popleft()
         return max(until, self._lost[0] + 1) if len(self._lost) >= self._many() else until

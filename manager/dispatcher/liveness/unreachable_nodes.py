@@ -1,4 +1,4 @@
-"""Each manager watches the connections of its workers, and reports silent ones to the leader.
+"""Each manager watches the connections of its workers, and reports unreachable ones to the leader.
 
 In a big cluster heartbeats are rare, as the leader has to read each. A machine that lost power is found long before its
 heartbeats time out: its connection is silent, which the kernel knows (base/idle_times.py). The leader decides what that
@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import grpc.aio
 import structlog
 
-from flota.base.idle_times import Silence
+from flota.base.idle_times import IdleTimes
 from flota.rpc.errors import FlotaError, error_from
 from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
@@ -20,33 +20,33 @@ from flota.v1.dispatcher_pb2_grpc import DispatcherStub
 _log = structlog.get_logger("manager")
 # Both ends of a connection say something every 1.5 s.
 WORTH_TELLING = 2.0
-# Seconds without a look after which this process, or its machine, stood still: what it missed is in its sockets.
+# Seconds without a poll after which this process, or its machine, stood still: what it missed is in its sockets.
 _STOOD_STILL = 2.0
 _LIMIT = 2.0
 
 
-class SilentNodes:
-    """`look` is what the server calls (OpenStreams); `run` it."""
+class UnreachableNodes:
+    """`poll` is what the server calls (OpenStreams); `run` it."""
 
     def __init__(
         self, leader: Callable[[], Awaitable[grpc.aio.Channel | None]], here: Callable[[str, float], None]
     ) -> None:
         """`leader` gives a channel to it, None when this manager leads: then `here` is told of each node."""
         self._leader, self._here = leader, here
-        self._silence = Silence()
-        self._silent: dict[str, float] = {}
+        self._idle_times = IdleTimes()
+        self._unreachable: dict[str, float] = {}
         self._news = asyncio.Event()
-        self._looked = self._awake = time.monotonic()
+        self._polled = self._awake = time.monotonic()
 
-    def look(self, node_id: str, end_of_connection: str) -> None:
+    def poll(self, node_id: str, end_of_connection: str) -> None:
         """Look at the node's connection."""
         now = time.monotonic()
-        if now - self._looked > _STOOD_STILL:
+        if now - self._polled > _STOOD_STILL:
             self._awake = now
-        self._looked = now
-        seconds = min(self._silence.seconds(end_of_connection), now - self._awake)
+        self._polled = now
+        seconds = min(self._idle_times.seconds(end_of_connection), now - self._awake)
         if seconds >= WORTH_TELLING:
-            self._silent[node_id] = seconds
+            self._unreachable[node_id] = seconds
             self._news.set()
 
     async def run(self) -> None:
@@ -54,21 +54,21 @@ class SilentNodes:
         while True:
             await self._news.wait()
             self._news.clear()
-            silent, self._silent = self._silent, {}
+            unreachable, self._unreachable = self._unreachable, {}
             try:
-                await self._tell(silent)
+                await self._tell(unreachable)
             except FlotaError as error:
                 # Nodes that are still silent are reported again.
-                _log.info("the leader was not told of silent nodes", nodes=len(silent), reason=str(error))
+                _log.info("the leader was not told of silent nodes", nodes=len(unreachable), reason=str(error))
 
-    async def _tell(self, silent: dict[str, float]) -> None:
+    async def _tell(self, unreachable: dict[str, float]) -> None:
         channel = await self._leader()
         if channel is None:
-            for node_id, seconds in silent.items():
+            for node_id, seconds in unreachable.items():
                 self._here(node_id, seconds)
             return
         request = TellSilentNodesRequest()
-        for node_id, seconds in silent.items():
+        for node_id, seconds in unreachable.items():
             request.nodes.add(node_id=node_id).silent.FromMilliseconds(int(seconds * 1e3))
         try:
             await DispatcherStub(channel).TellSilentNodes(request, timeout=_LIMIT)

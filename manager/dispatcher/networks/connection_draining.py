@@ -37,20 +37,20 @@ class ConnectionDraining:
         waiting = dict.fromkeys(nodes, now + LIMIT)
         waiting |= {id: until for id in absent if (until := self._left.get(id, self._began) + RETURN) > now}
         self._waiting[task_id] = waiting
-        self._look(task_id)
+        self._poll(task_id)
 
     def confirmed(self, node_id: str, task_ids: Iterable[str]) -> None:
         """The node does not send to these tasks any longer."""
         for task_id in task_ids:
             if task_id in self._waiting and self._waiting[task_id].pop(node_id, None) is not None:
-                self._look(task_id)
+                self._poll(task_id)
 
     def left(self, node_id: str, returns: bool) -> None:
         """The node's stream ended. Unless it `returns` it will not confirm anything."""
         self._left[node_id] = now = self._time()
         for task_id in self._held_by(node_id):
             self._waiting[task_id][node_id] = now + RETURN if returns else now
-            self._look(task_id)
+            self._poll(task_id)
 
     def returned(self, node_id: str) -> list[str]:
         """The node has a stream again: the tasks that it has to confirm."""
@@ -67,14 +67,14 @@ class ConnectionDraining:
     def _held_by(self, node_id: str) -> list[str]:
         return [task_id for task_id, nodes in self._waiting.items() if node_id in nodes]
 
-    def _look(self, task_id: str) -> None:
+    def _poll(self, task_id: str) -> None:
         """Release the task if no confirmation is missing; else look again at the next deadline."""
         if task_id in self._limits:
             self._limits.pop(task_id).cancel()
         now = self._time()
         waiting = self._waiting[task_id] = {id: until for id, until in self._waiting[task_id].items() if until > now}
         if waiting:
-            self._limits[task_id] = asyncio.get_running_loop().call_at(min(waiting.values()), self._look, task_id)
+            self._limits[task_id] = asyncio.get_running_loop().call_at(min(waiting.values()), self._poll, task_id)
         else:
             del self._waiting[task_id]
             self._release(task_id)

@@ -7,7 +7,7 @@ from flota.specs.services.task_templates import expand
 from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
 from flota.v1.network_options import PREDEFINED
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_canary, is_replica, is_set_aside, task_name
+from flota.v1.task_states import is_canary, is_presumed_lost, is_replica, task_name
 from flota.v1.types_pb2 import NodeState, PortConfig, TaskState, TunnelKey
 
 
@@ -30,7 +30,7 @@ def is_starting(task: Task) -> bool:
 
 def as_sent(task: Task) -> Task:
     """The task as its worker is told of it: one that is set aside is neither stopped nor started."""
-    if not is_set_aside(task):
+    if not is_presumed_lost(task):
         return task
     sent = Task()
     sent.CopyFrom(task)

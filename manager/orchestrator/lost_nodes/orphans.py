@@ -1,8 +1,8 @@
 """Marks tasks as ORPHANED whose nodes will never report their end, which frees what they held.
 
 At once when their node was removed from the cluster (also by an earlier leader, or an earlier release that left them as
-they were); after a day when it is down: until then a node that comes back can still say. A task of a silent node is
-kept for as long as nothing runs in its place, because its worker would stop an orphan.
+they were); after a day when it is down: until then a node that comes back can still say. A task of an unreachable node
+is kept for as long as nothing runs in its place, because its worker would stop an orphan.
 """
 
 import heapq
@@ -15,12 +15,12 @@ from flota.manager.store import Event, ReadTables, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction
-from flota.v1.task_states import is_set_aside
+from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
 ORPHAN_AFTER = 24 * 3600.0
-# Seconds between looks at the tasks that were kept then.
-_LOOK_AGAIN = 3600.0
+# Seconds between checks of the tasks that were kept then.
+_RECHECK_INTERVAL = 3600.0
 
 
 def given_up_at(node: Node | None) -> float | None:
@@ -51,7 +51,7 @@ def orphaned(node_id: str, tables: ReadTables, now: float) -> list[Group]:
 
 
 def _is_unreplaced(task: Task, tables: ReadTables) -> bool:
-    if not is_set_aside(task):
+    if not is_presumed_lost(task):
         return bool(task.service_id) and task.desired_state <= TaskState.TASK_STATE_COMPLETE
     return not any(
         other.desired_state <= TaskState.TASK_STATE_COMPLETE and other.status.state >= TaskState.TASK_STATE_RUNNING
@@ -114,7 +114,7 @@ class Orphans(WatchLoop):
             if at is not None and at > now:
                 heapq.heappush(self._alarms, (at, node_id))
             elif is_away(self._store.nodes.get(node_id)) and at is not None:
-                heapq.heappush(self._alarms, (now + _LOOK_AGAIN, node_id))
+                heapq.heappush(self._alarms, (now + _RECHECK_INTERVAL, node_id))
             groups += orphaned(node_id, self._store, now)
         stale, failed = await commit(self._store, groups)
         self._dirty |= stale | failed

@@ -1,4 +1,4 @@
-"""When the tasks of a silent node get stand-ins. Pure.
+"""When the tasks of an unreachable node get replacement tasks. Pure.
 
 A node that is DOWN may only be cut off, so its tasks stay wanted until `lost_at`. Then they are set aside: unwanted for
 the managers, while their worker is not told to stop them. What becomes of them when the node returns is decided in
@@ -16,7 +16,7 @@ from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import lease_of
 from flota.specs.volumes.writers import awaited_volume
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
-from flota.v1.task_states import is_set_aside
+from flota.v1.task_states import is_presumed_lost
 from flota.v1.types_pb2 import NodeState, TaskState
 
 # Seconds of silence for tasks that often must not run twice: a single replica, and those of jobs (Swarm's time).
@@ -30,7 +30,7 @@ def has_several_replicas(service: Service) -> bool:
 
 
 def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
-    """A stand-in would lack this volume's data, or write to it beside the task.
+    """A replacement task would lack this volume's data, or write to it beside the task.
 
     Unless the service has a lost-after, and no lease: a task with a lease is ended by controllers/leases.
     """
@@ -40,7 +40,7 @@ def _awaited_volume(service: Service, cluster: Cluster | None) -> str:
 
 
 def lost_after(service: Service, cluster: Cluster | None) -> float:
-    """Seconds of silence after which the service's tasks get stand-ins; infinite for never."""
+    """Seconds of silence after which the service's tasks get replacement tasks; infinite for never."""
     if _awaited_volume(service, cluster):
         return math.inf
     for asked in (service.spec.lost_after, *((cluster.spec.lost_after,) if cluster is not None else ())):
@@ -58,8 +58,8 @@ def is_away(node: Node | None) -> bool:
     """
     if node is None or node.status.state == NodeState.NODE_STATE_READY:
         return False
-    silent = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
-    return (silent or is_restarting(node)) and not is_given_up(node)
+    unreachable = node.status.state == NodeState.NODE_STATE_DOWN and node.status.HasField("silent_since")
+    return (unreachable or is_restarting(node)) and not is_given_up(node)
 
 
 def may_run(task: Task) -> bool:
@@ -71,7 +71,7 @@ def may_run(task: Task) -> bool:
 
 
 def lost_at(service: Service, node: Node, cluster: Cluster | None) -> float:
-    """When the service's tasks on a node that is away get stand-ins (wall seconds; may be infinite)."""
+    """When the service's tasks on a node that is away get replacement tasks (wall seconds; may be infinite)."""
     status = node.status
     if status.state != NodeState.NODE_STATE_DOWN:
         # It is DOWN first.
@@ -86,11 +86,11 @@ def set_aside(stopped: Task, before: Task) -> None:
 
 
 def waiting_in_words(task: Task, service: Service | None, node: Node | None, cluster: Cluster | None) -> str:
-    """For people: what a task of a silent node waits for; empty for all others."""
+    """For people: what a task of an unreachable node waits for; empty for all others."""
     if node is None or service is None or not may_run(task):
         return ""
     name = node.description.hostname or node.id
-    if is_set_aside(task):
+    if is_presumed_lost(task):
         if node.status.state == NodeState.NODE_STATE_READY:
             return f"{name} is back: the task runs on or stops when its state is known"
         return f"{name} is silent: the task may still run, and is not stopped unless another serves in its place"

@@ -1,12 +1,13 @@
 """What becomes of tasks that were set aside (lost_nodes/replacing.py) when their node returns. Pure.
 
 Nothing is decided before the worker has said how the task is: its machine may have lost power. Then a task that nothing
-has replaced runs on, and a job that has succeeded is complete. If a stand-in serves as well, one of the two is stopped.
+has replaced runs on, and a job that has succeeded is complete. If a replacement task serves as well, one of the two is
+stopped.
 """
 
 from collections.abc import Iterable
 
-from flota.manager.availability import is_restarting, is_unsteady
+from flota.manager.availability import is_flapping, is_restarting
 from flota.manager.changes import Group
 from flota.manager.clock import seconds, timestamp
 from flota.manager.orchestrator.decision_log import short
@@ -17,15 +18,15 @@ from flota.manager.orchestrator.tasks import is_gone, is_heard, must_leave, want
 from flota.specs.constraints import node_fits
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
 from flota.v1.objects_pb2 import Node, Service, Task
-from flota.v1.task_states import is_set_aside, is_terminal
+from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
 # Seconds after a node's return at which a task counts as unchanged. Workers of release 0.1.0 report only changes.
 _REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
 _REPORTS_ONLY_CHANGES = "0.1.0"
-# Seconds between looks at a stand-in's node that is about to be READY or DOWN.
-_LOOK_AGAIN = 0.25
-# Seconds after the return of an unsteady node for which a stand-in that is starting is waited for.
+# Seconds between checks of a replacement task's node that is about to be READY or DOWN.
+_RECHECK_INTERVAL = 0.25
+# Seconds after the return of a flapping node for which a replacement task that is starting is waited for.
 _STARTED_WITHIN = 30.0
 _RUNNING, _SHUTDOWN = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_SHUTDOWN
 
@@ -35,7 +36,8 @@ def to_decide(service: Service, tasks: Iterable[Task], world: World) -> list[Tas
     return [
         task
         for task in tasks
-        if is_set_aside(task) and (is_terminal(task) or is_idle(service) or not is_gone(task, world.node(task.node_id)))
+        if is_presumed_lost(task)
+        and (is_terminal(task) or is_idle(service) or not is_gone(task, world.node(task.node_id)))
     ]
 
 
@@ -98,12 +100,12 @@ def _choose(
         return [_release(task, world, "its node is back, and a stand-in has done its work")]
     serving = next((other for other in others if _serves(other, world)), None)
     if serving is not None:
-        if why := _why_stand_in_stays(service, task, node, serving, world):
+        if why := _why_replacement_task_stays(service, task, node, serving, world):
             if _is_in_doubt(world.node(serving.node_id)):
-                decision.wake(world.now + _LOOK_AGAIN)
+                decision.wake(world.now + _RECHECK_INTERVAL)
                 return []
             return [_release(task, world, f"{short(serving.id)} serves in its place and stays: {why}")]
-    elif has_several_replicas(service) and is_unsteady(node, world.now) and any(map(_is_starting, others)):
+    elif has_several_replicas(service) and is_flapping(node, world.now) and any(map(_is_starting, others)):
         until = seconds(node.status.since) + _STARTED_WITHIN
         if until > world.now:
             decision.wake(until)
@@ -145,19 +147,19 @@ def _is_starting(task: Task) -> bool:
     return task.desired_state == _RUNNING and TaskState.TASK_STATE_ASSIGNED <= task.status.state < _RUNNING
 
 
-def _why_stand_in_stays(service: Service, task: Task, node: Node, stand_in: Task, world: World) -> str:
+def _why_replacement_task_stays(service: Service, task: Task, node: Node, replacement_task: Task, world: World) -> str:
     """Empty if the original stays: that restores the service's spread, and keeps a job's work and a node's data."""
     if not _is_healthy(task) or not _is_confirmed(task, node):
         return "this one is not known to be ready"
-    if is_outdated(service, task, node) and task.spec_version != stand_in.spec_version:
+    if is_outdated(service, task, node) and task.spec_version != replacement_task.spec_version:
         return "it is newer"
-    if stand_in.meta.created_at.ToNanoseconds() < task.meta.created_at.ToNanoseconds():
-        # This task is a stand-in itself, and the original has returned before it.
+    if replacement_task.meta.created_at.ToNanoseconds() < task.meta.created_at.ToNanoseconds():
+        # This task is a replacement task itself, and the original has returned before it.
         return "it was there first"
     several = has_several_replicas(service)
     if is_job(service) or (not several and _writes_to_its_node(task)):
         return ""
-    if is_unsteady(node, world.now):
+    if is_flapping(node, world.now):
         return "this one's node was lost again and again"
     return "" if several else "it has the clients"
 
@@ -177,10 +179,10 @@ def _resume(task: Task, others: list[Task], world: World, why: str) -> list[Task
     return [resumed, *(_withdraw(other, f"not needed: {short(task.id)} {why}", world) for other in others)]
 
 
-def _withdraw(stand_in: Task, why: str, world: World) -> Task:
+def _withdraw(replacement_task: Task, why: str, world: World) -> Task:
     """One that never started is of no interest as history."""
-    started = stand_in.status.state >= TaskState.TASK_STATE_STARTING
-    return wanted(stand_in, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
+    started = replacement_task.status.state >= TaskState.TASK_STATE_STARTING
+    return wanted(replacement_task, _SHUTDOWN if started else TaskState.TASK_STATE_REMOVE, world.now, why)
 
 
 def _release(task: Task, world: World, why: str) -> Task:

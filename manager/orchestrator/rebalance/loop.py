@@ -15,19 +15,19 @@ from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock, timestamp
 from flota.manager.orchestrator import decision_log
 from flota.manager.orchestrator.rebalance.new_nodes import Arrivals
-from flota.manager.orchestrator.rebalance.plan import MOST_MOVES, Move, plan, settled
+from flota.manager.orchestrator.rebalance.plan import MAX_MOVES, Move, plan, settled
 from flota.manager.orchestrator.relocation import begin
 from flota.manager.orchestrator.slots import World
 from flota.manager.orchestrator.started import ran_since
 from flota.manager.orchestrator.update.plan import Plan
-from flota.manager.scheduler.node_snapshot import picture_of
+from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.v1.objects_pb2 import Cluster, Node, Service, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import RebalancePolicy, TaskState
 
-# Seconds between two looks.
+# Seconds between two polls.
 GAP = 1.0
 # Likewise for services with the policy always, which are looked at without a request.
 ALWAYS_GAP = 5.0
@@ -52,10 +52,10 @@ class Rebalancer(WatchLoop):
     def __init__(self, store: Store, clock: Clock, rng: Random) -> None:
         super().__init__(store, clock)
         self._rng = rng
-        # Something happened since the last look.
+        # Something happened since the last poll.
         self._dirty = True
         self._alarm = math.inf
-        self._looked_at = 0.0
+        self._checked_at = 0.0
 
     def _begin(self) -> Iterator[None]:
         self._dirty = True
@@ -115,16 +115,16 @@ class Rebalancer(WatchLoop):
     def _due(self) -> list[Service]:
         """The services for which moves were asked, and from time to time those with the policy always."""
         now = self._clock.now()
-        look_at_all = now >= self._looked_at + ALWAYS_GAP
+        check_all = now >= self._checked_at + ALWAYS_GAP
         due = []
         for service in self._store.services:
             always = policy_of(service, self._store.cluster) == _Policy.REBALANCE_POLICY_ALWAYS
-            if service.HasField("rebalance_asked") or (always and look_at_all):
+            if service.HasField("rebalance_asked") or (always and check_all):
                 due.append(service)
             elif always:
-                self._alarm = min(self._alarm, self._looked_at + ALWAYS_GAP)
-        if look_at_all:
-            self._looked_at = now
+                self._alarm = min(self._alarm, self._checked_at + ALWAYS_GAP)
+        if check_all:
+            self._checked_at = now
         return due
 
     async def _moves(self, due: list[Service]) -> list[Group]:
@@ -142,8 +142,8 @@ class Rebalancer(WatchLoop):
             ready.append(service)
         if not ready:
             return []
-        picture = await picture_of(self._store)
-        moves = await plan(ready, self._store, picture, now, at_once)
+        snapshot = await snapshot_of(self._store)
+        moves = await plan(ready, self._store, snapshot, now, at_once)
         groups: list[Group] = []
         for service in ready:
             mine = [move for move in moves if move.task.service_id == service.id]
@@ -168,7 +168,7 @@ class Rebalancer(WatchLoop):
 
 def at_once(service: Service) -> int:
     """How many tasks of the service may be moved at the same time."""
-    return Plan.of(service).parallelism or MOST_MOVES
+    return Plan.of(service).parallelism or MAX_MOVES
 
 
 def _asked(service: Service, now: float) -> Group:

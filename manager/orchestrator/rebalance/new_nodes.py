@@ -6,7 +6,7 @@ forgotten, and one that a new leader only hears of again is no news.
 
 from collections.abc import Iterator
 
-from flota.manager.availability import availability, steady_from
+from flota.manager.availability import availability, stable_from
 from flota.manager.changes import Group
 from flota.manager.store import ReadTables
 from flota.v1.objects_pb2 import Node
@@ -24,24 +24,24 @@ class Arrivals:
         self._left: set[str] = set()
         self._last_came = 0.0
         # Nodes that came but were lost again and again, and when they count as having come.
-        self._unsteady: dict[str, float] = {}
+        self._flapping: dict[str, float] = {}
 
     @property
     def due_at(self) -> float | None:
         """When the nodes that came have been there long enough (wall seconds); None when none came."""
-        times = [*self._unsteady.values(), *((self._last_came + SETTLE,) if self._came else ())]
+        times = [*self._flapping.values(), *((self._last_came + SETTLE,) if self._came else ())]
         return min(times, default=None)
 
     def is_due(self, now: float) -> bool:
         """Whether tasks are to be moved now because of nodes that came."""
-        for node_id in [node_id for node_id, at in self._unsteady.items() if at <= now]:
-            del self._unsteady[node_id]
+        for node_id in [node_id for node_id, at in self._flapping.items() if at <= now]:
+            del self._flapping[node_id]
             self._came.add(node_id)
         return bool(self._came) and self._last_came + SETTLE <= now
 
     def note(self, node: Node, now: float) -> None:
         """Look at a node that is new or has changed."""
-        self._unsteady.pop(node.id, None)
+        self._flapping.pop(node.id, None)
         if not node.arrival_handled:
             self._left.discard(node.id)
         if _is_away(node):
@@ -51,8 +51,8 @@ class Arrivals:
         elif _takes_tasks(node):
             if node.arrival_handled and node.id not in self._left:
                 self._came.discard(node.id)
-            elif steady_from(node) > now:
-                self._unsteady[node.id] = steady_from(node)
+            elif stable_from(node) > now:
+                self._flapping[node.id] = stable_from(node)
             elif node.id not in self._came:
                 self._came.add(node.id)
                 self._last_came = now
@@ -61,7 +61,7 @@ class Arrivals:
         """The node is gone."""
         self._came.discard(node_id)
         self._left.discard(node_id)
-        self._unsteady.pop(node_id, None)
+        self._flapping.pop(node_id, None)
 
     def departed(self, tables: ReadTables) -> list[Group]:
         """What to write so that nodes that went are news when they come back."""

@@ -25,7 +25,7 @@ from flota.manager.orchestrator.restart import stopping
 from flota.manager.orchestrator.slots import by_slot
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
-from flota.manager.scheduler.node_snapshot import Picture
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR, NodeInfo, statically_fits
 from flota.manager.scheduler.placement import is_label, label_of
 from flota.manager.store import ReadTables
@@ -37,7 +37,7 @@ from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 
 # Beyond what a person reads and one plan needs; the next one goes on from there.
-MOST_MOVES = 1000
+MAX_MOVES = 1000
 
 _RUNNING = TaskState.TASK_STATE_RUNNING
 _BUSY = (UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_ROLLBACK_STARTED)
@@ -83,25 +83,25 @@ def settled(service: Service, tables: ReadTables) -> bool:
 async def plan(
     services: Iterable[Service],
     tables: ReadTables,
-    picture: Picture,
+    snapshot: NodeSnapshot,
     now: float,
-    most: Callable[[Service], int] = lambda service: MOST_MOVES,
+    most: Callable[[Service], int] = lambda service: MAX_MOVES,
 ) -> list[Move]:
     """The first moves for these services, in the order in which they should be made.
 
     `most` says how many of each service are wanted, so that not more is worked out than will be begun. Other work of
     the event loop goes on between two moves; what the plan rests on is of the moment of the call.
     """
-    parts = [part for service in services if (part := _Part.of(service, tables, picture, now)) is not None]
+    parts = [part for service in services if (part := _Part.of(service, tables, snapshot, now)) is not None]
     moves: list[Move] = []
     try:
         for part in parts:
-            for move in islice(part.spread(), max(0, min(most(part.service), MOST_MOVES - len(moves)))):
+            for move in islice(part.spread(), max(0, min(most(part.service), MAX_MOVES - len(moves)))):
                 moves.append(move)
                 await asyncio.sleep(0)
         # The second aim is looked at when the first one is reached.
         if not any(part.moves >= most(part.service) for part in parts):
-            for move in islice(_spread_all(parts, most), max(0, MOST_MOVES - len(moves))):
+            for move in islice(_spread_all(parts, most), max(0, MAX_MOVES - len(moves))):
                 moves.append(move)
                 await asyncio.sleep(0)
         return moves
@@ -114,20 +114,20 @@ class _Part:
     """One service: its tasks that can move, and the moves that were decided."""
 
     def __init__(
-        self, service: Service, tasks: list[Task], demand: Demand, picture: Picture, avoided: set[str]
+        self, service: Service, tasks: list[Task], demand: Demand, snapshot: NodeSnapshot, avoided: set[str]
     ) -> None:
         """`avoided` are nodes where a move of this service failed a moment ago."""
         self.service = service
         self.demand = demand
-        self._nodes = picture.nodes
-        self._counts = picture.nodes.by_service.setdefault(service.id, {})
+        self._nodes = snapshot.nodes
+        self._counts = snapshot.nodes.by_service.setdefault(service.id, {})
         self._on: dict[str, list[Task]] = {}
         for task in sorted(tasks, key=lambda task: task.slot):
             self._on.setdefault(task.node_id, []).append(task)
         self.usable = [
             info
-            for info in picture.nodes.nodes.values()
-            if statically_fits(demand, info, picture.nodes) and info.id not in avoided
+            for info in snapshot.nodes.nodes.values()
+            if statically_fits(demand, info, snapshot.nodes) and info.id not in avoided
         ]
         self._usable_ids = {info.id for info in self.usable}
         self._levels = [one for one in demand.preferences if is_label(one)]
@@ -138,7 +138,7 @@ class _Part:
             self._count(info, self.count(info))
 
     @classmethod
-    def of(cls, service: Service, tables: ReadTables, picture: Picture, now: float) -> "_Part | None":
+    def of(cls, service: Service, tables: ReadTables, snapshot: NodeSnapshot, now: float) -> "_Part | None":
         """None when there is nothing to move."""
         if not settled(service, tables):
             return None
@@ -146,12 +146,12 @@ class _Part:
         tasks = [task for task in all_tasks if task.desired_state == _RUNNING]
         if not tasks:
             return None
-        demand = picture.demand_of(tasks[0])
+        demand = snapshot.demand_of(tasks[0])
         if demand.binpack:
             return None
         avoided = {task.node_id for task in all_tasks if failed_to_move(task, now - FAILURES_COUNT_FOR)}
-        avoided |= picture.nodes.last_choice(demand, now)
-        return cls(service, tasks, demand, picture, avoided)
+        avoided |= snapshot.nodes.last_choice(demand, now)
+        return cls(service, tasks, demand, snapshot, avoided)
 
     @property
     def moves(self) -> int:

@@ -26,8 +26,8 @@ from flota.v1.releases_pb2 import CanaryConfig, Gate
 from flota.v1.task_states import CANARY_SLOTS, is_canary, is_replica, is_wanted, slot_name
 from flota.v1.types_pb2 import TaskState
 
-# Seconds between looks at a canary whose node is about to be READY or DOWN.
-_LOOK_AGAIN = 1.0
+# Seconds between checks of a canary whose node is about to be READY or DOWN.
+_RECHECK_INTERVAL = 1.0
 
 
 def advance(service: Service, world: World, decision: Decision) -> Service:
@@ -96,7 +96,7 @@ def _start(service: Service, live: list[Task], needed: int, world: World, decisi
         decision.groups.append(Group(service.id, create=[task]))
     for task in live:
         if task.node_id and not is_heard(world.node(task.node_id)):
-            decision.wake(world.now + _LOOK_AGAIN)
+            decision.wake(world.now + _RECHECK_INTERVAL)
         if task.on_trial and (at := started_at(task, Plan.of(service).trial)) is not None:
             if at <= world.now:
                 decision.groups.append(Group(service.id, update=[trusted(task, world.now)]))

@@ -15,7 +15,7 @@ from flota.v1.releases_pb2 import Gate
 from flota.v1.specs_pb2 import ServiceSpec, TaskSpec
 
 # More than the revisions that a service or a stack keeps.
-_MOST_UNPASSED = 20
+_MAX_UNPASSED = 20
 
 
 def is_closed(service: Service) -> bool:
@@ -42,7 +42,7 @@ def close(service: Service) -> None:
     is_previous = service.HasField("previous_spec") and _digest(service.previous_spec) == digest
     if stage and (not is_previous or digest in service.gate.unpassed):
         unpassed.append(digest)
-    service.gate.CopyFrom(Gate(stage=stage, attempt=service.gate.attempt + 1, unpassed=unpassed[-_MOST_UNPASSED:]))
+    service.gate.CopyFrom(Gate(stage=stage, attempt=service.gate.attempt + 1, unpassed=unpassed[-_MAX_UNPASSED:]))
 
 
 def has_not_passed(service: Service, spec: ServiceSpec) -> bool:

@@ -9,7 +9,7 @@ from flota.manager.orchestrator.slots import Slot, World
 from flota.manager.orchestrator.tasks import is_heard, serves
 from flota.manager.orchestrator.update.plan import Plan
 from flota.manager.orchestrator.update.update_status import is_under_way
-from flota.manager.orchestrator.update.verdicts import deadline_in_silence, duration
+from flota.manager.orchestrator.update.verdicts import deadline_while_unreachable, duration
 from flota.specs.constraints import node_fits
 from flota.specs.defaults import mode_of
 from flota.v1.objects_pb2 import Node, Service
@@ -40,14 +40,14 @@ def stall_of(service: Service, live: list[Slot], to_do: list[Slot], plan: Plan, 
         return None
     if world.held and service.update_status.state == UpdateStatus.STATE_UPDATING:
         return stall_for_others(service, plan, world)
-    silent = [node for slot in to_do if (node := _silent_node(slot, world)) is not None]
+    unreachable = [node for slot in to_do if (node := _unreachable_node(slot, world)) is not None]
     # A slot where nothing runs takes its share of the parallelism, and may hold up all others.
-    in_the_way = any(_silent_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
-    if len(silent) < len(to_do) and not in_the_way:
+    in_the_way = any(_unreachable_node(slot, world) is not None and not any(map(serves, slot.live)) for slot in to_do)
+    if len(unreachable) < len(to_do) and not in_the_way:
         return None
-    since = max(began, *(seconds(node.status.since) for node in silent))
-    name = silent[0].description.hostname or silent[0].id
-    limit = deadline_in_silence(service, plan, world)
+    since = max(began, *(seconds(node.status.since) for node in unreachable))
+    name = unreachable[0].description.hostname or unreachable[0].id
+    limit = deadline_while_unreachable(service, plan, world)
     return Stall(f"{name} did not answer within {duration(limit)}, and its task may still run", since, limit)
 
 
@@ -86,6 +86,6 @@ def _last_progress(service: Service, world: World, with_jobs: bool) -> float:
     return last
 
 
-def _silent_node(slot: Slot, world: World) -> Node | None:
+def _unreachable_node(slot: Slot, world: World) -> Node | None:
     nodes = (world.node(task.node_id) for task in slot.live)
     return next((node for node in nodes if node is not None and not is_heard(node)), None)

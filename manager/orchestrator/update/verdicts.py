@@ -24,14 +24,14 @@ from flota.specs.defaults import UPDATE_DEADLINE_SECONDS
 from flota.specs.services.service_tasks import has_done_its_work, is_outdated
 from flota.specs.syntax.units import NANO, format_duration
 from flota.v1.objects_pb2 import Service, Task, VolumeMove
-from flota.v1.task_states import is_set_aside, is_terminal, short_name, slot_name
+from flota.v1.task_states import is_presumed_lost, is_terminal, short_name, slot_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving
 
 # Seconds after an election in which no deadline passes: the nodes have yet to report what happened without a leader.
 NEW_LEADER_GRACE = 15.0
-# Seconds between looks at a task whose node is silent.
-_SILENT_NODE_GAP = 1.0
+# Seconds between checks of a task whose node is unreachable.
+_UNREACHABLE_NODE_GAP = 1.0
 # Seconds that a worker gets, in a new session or with a new leader, to report the tasks that ended meanwhile.
 _REPORTED_WITHIN = 2.0
 
@@ -107,8 +107,8 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
         return Verdict(Outcome.WATCHED, task)
     limit = plan.deadline
     if task.status.state >= TaskState.TASK_STATE_ASSIGNED and not is_heard(node):
-        limit = deadline_in_silence(service, plan, world)
-        decision.wake(world.now + _SILENT_NODE_GAP)
+        limit = deadline_while_unreachable(service, plan, world)
+        decision.wake(world.now + _UNREACHABLE_NODE_GAP)
     elif task.desired_state == TaskState.TASK_STATE_READY and not task.standby:
         # Neither is the time that the old task takes to stop.
         old = world.tables.tasks.get(task.replaces)
@@ -127,16 +127,17 @@ def judge(service: Service, slot: Slot, plan: Plan, world: World, decision: Deci
 def _without_successor(service: Service, task: Task, plan: Plan, world: World, decision: Decision) -> Verdict:
     """A task that is only set aside runs on when its node returns."""
     node = world.node(task.node_id)
-    if not is_set_aside(task) or is_terminal(task) or node is None or is_given_up(node):
+    if not is_presumed_lost(task) or is_terminal(task) or node is None or is_given_up(node):
         return Verdict(Outcome.LOST, task)
-    since, limit = seconds(task.meta.updated_at), deadline_in_silence(service, plan, world)
+    since, limit = seconds(task.meta.updated_at), deadline_while_unreachable(service, plan, world)
     return Verdict(Outcome.LOST if is_overdue(service, since, limit, world, decision) else Outcome.AWAY, task)
 
 
-def deadline_in_silence(service: Service, plan: Plan, world: World) -> float:
+def deadline_while_unreachable(service: Service, plan: Plan, world: World) -> float:
     """The deadline of a slot whose node does not answer.
 
-    That is not the version's fault, so a short deadline waits for the node, or for a stand-in if there will be one.
+    That is not the version's fault, so a short deadline waits for the node, or for a replacement task if there will be
+    one.
     """
     never = lost_after(service, world.cluster) == math.inf
     return plan.deadline if never else max(plan.deadline, UPDATE_DEADLINE_SECONDS)
@@ -156,7 +157,7 @@ def has_proven_itself(service: Service, task: Task, plan: Plan, world: World) ->
 
 
 def reported_by(task: Task, world: World) -> float:
-    """From when on the task's stored status can be relied on (wall seconds); infinite while its node is silent."""
+    """From when on the task's stored status can be relied on (wall seconds); infinite while its node is unreachable."""
     node = world.node(task.node_id)
     if node is None or not is_heard(node):
         return math.inf

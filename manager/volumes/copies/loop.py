@@ -19,8 +19,8 @@ from flota.specs.volumes.copies import lease_of
 from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
 
 _log = structlog.get_logger("copies")
-# Seconds between looks while any volume has copies, and before a call that failed is made again.
-_LOOK, _RETRY = 0.5, 2.0
+# Seconds between polls while any volume has copies, and before a call that failed is made again.
+_POLL_INTERVAL, _RETRY = 0.5, 2.0
 
 
 class Copies:
@@ -51,10 +51,10 @@ class Copies:
         try:
             while True:
                 try:
-                    await self._look()
+                    await self._poll()
                 except (FlotaError, StoreError) as error:
                     _log.info("cannot commit", reason=str(error))
-                await asyncio.sleep(_LOOK)
+                await asyncio.sleep(_POLL_INTERVAL)
                 await self._until_any()
         finally:
             rounds, self._rounds, self._lost_since = self._rounds, {}, {}
@@ -69,7 +69,7 @@ class Copies:
             while not (self._rounds or self._homes() or self._store.services.by("copied", ANY_COPIED)):
                 await changes.next()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         groups = {group.key: group for group in self.groups()}
         for key in [key for key in self._rounds if key not in groups]:
             await self._rounds.pop(key).stop()
@@ -78,21 +78,21 @@ class Copies:
         for key in [key for key, call in self._calls.items() if call.done()]:
             self._calls.pop(key).result()
         for group in groups.values():
-            await self._look_at(group)
+            await self._examine(group)
         await self._tidy(home.id for group in groups.values() for home in group.homes)
 
-    async def _look_at(self, group: plan.Group) -> None:
+    async def _examine(self, group: plan.Group) -> None:
         now = self._clock.now()
         if (rounds := self._rounds.get(group.key)) is None:
             rounds = self._rounds[group.key] = Rounds(self._store, self._clock, self._nodes, group)
         holders = plan.copy_holders(group, self._store, now, rounds.failing)
         await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
         self._fail_over(group, now)
-        text = plan.trouble(group, self._store, holders, rounds.fault, rounds.since, now)
+        text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now)
         if refusal := self._refusals.get(group.key):
             text = f"its home is lost, and no copy is promoted: {refusal}"
         if any(home.copy_trouble != text for home in group.homes):
-            await self._store.update(partial(plan.set_trouble, group=group, text=text))
+            await self._store.update(partial(plan.set_problem, group=group, text=text))
 
     def _fail_over(self, group: plan.Group, now: float) -> None:
         """The home has the time of a lease to return, also when no task was running: a promotion loses writes."""

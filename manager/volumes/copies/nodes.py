@@ -22,7 +22,7 @@ from flota.v1.volume_transfers_pb2 import (
 
 _TRANSFERS, _ROUNDS = "/flota.v1.VolumeTransfers/", "/flota.v1.VolumeRounds/"
 # Seconds for a call that only renames directories, or applies one round.
-_PATIENCE = 300.0
+_TIMEOUT = 300.0
 
 
 class Link(Protocol):
@@ -106,10 +106,10 @@ class CalledNodes:
             name=home.name, home_id=home.id, epoch=copy.epoch, serial=copy.serial, new_epoch=home.epoch + 1
         )
         try:
-            async with asyncio.timeout(_PATIENCE):
+            async with asyncio.timeout(_TIMEOUT):
                 await self._calls.ask(copy.node_id, f"{_TRANSFERS}AdoptCopy", request, AdoptCopyResponse)
         except TimeoutError:
-            raise Unavailable(f"{copy.hostname} has not made its copy the volume within {_PATIENCE:g} s") from None
+            raise Unavailable(f"{copy.hostname} has not made its copy the volume within {_TIMEOUT:g} s") from None
 
     async def set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
         """See CopyNodes."""

@@ -146,7 +146,7 @@ def why_no_round(group: Group, tables: ReadTables) -> str:
     return f"its home {first.hostname} has no volume {missing[0]}" if missing else ""
 
 
-def trouble(group: Group, tables: ReadTables, holders: list[Node], fault: str, since: float, now: float) -> str:
+def problem(group: Group, tables: ReadTables, holders: list[Node], fault: str, since: float, now: float) -> str:
     """Why the copies are behind; empty if they are not. `fault` is the last round's; the group exists `since` then."""
     limit, wanted = oldest_allowed(group.mount), group.mount.volume_copies - 1
     copies = [copy for copy in common_copies(group.homes) if tables.nodes.get(copy.node_id) is not None]
@@ -160,8 +160,8 @@ def trouble(group: Group, tables: ReadTables, holders: list[Node], fault: str, s
         return "it is being moved to a node that has a copy, or would get one"
     if len(holders) < wanted:
         return f"{wanted} other nodes are needed that are active and may run the service; there are {len(holders)}"
-    if silent := [node.description.hostname for node in holders if not is_ready(node)]:
-        return f"{', '.join(silent)} does not answer"
+    if unreachable := [node.description.hostname for node in holders if not is_ready(node)]:
+        return f"{', '.join(unreachable)} does not answer"
     return fault or f"a round takes longer than {limit:g} s"
 
 
@@ -201,7 +201,7 @@ def record(
     return True
 
 
-def set_trouble(tx: Transaction, group: Group, text: str) -> None:
+def set_problem(tx: Transaction, group: Group, text: str) -> None:
     """Store why the copies are behind."""
     for home in filter(None, (tx.volume_homes.get(one.id) for one in group.homes)):
         if home.copy_trouble != text:

@@ -20,8 +20,8 @@ from flota.v1.volume_copies_pb2 import RenewLeasesRequest, RenewLeasesResponse
 from flota.v1.volume_copies_pb2_grpc import WriterLeasesServicer
 
 _log = structlog.get_logger("leases")
-# Seconds between looks at the leases.
-_LOOK = 0.5
+# Seconds between checks of the leases.
+_POLL_INTERVAL = 0.5
 
 
 class WriterLeases(WriterLeasesServicer):
@@ -70,7 +70,7 @@ class WriterLeases(WriterLeasesServicer):
                 leased = self._store.tasks.by("lease", ANY_LEASE)
                 for task in self._grants.withdraw_expired(leased, self._store, asyncio.get_running_loop().time()):
                     await self._end(task)
-                await asyncio.sleep(_LOOK)
+                await asyncio.sleep(_POLL_INTERVAL)
                 await self._until_any()
         finally:
             self._grants = None

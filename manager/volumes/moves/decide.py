@@ -20,7 +20,7 @@ from flota.v1.volume_moves import is_unfinished
 # Seconds for the tasks to start at the new home; the move is over then in any case.
 START_LIMIT = 60.0
 # Seconds before managers try again: doubled after each failure.
-_FIRST_RETRY, _LONGEST_RETRY = 2.0, 60.0
+_FIRST_RETRY, _MAX_RETRY = 2.0, 60.0
 # Moves that managers begin from one node at a time.
 AT_ONCE = 2
 
@@ -142,7 +142,7 @@ def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | 
 def retry_at(group: Group) -> float:
     """From when on managers may begin to move the group (wall seconds)."""
     failed = [home.move for home in group.homes if home.move.phase == VolumeMove.PHASE_FAILED]
-    waits = (min(_FIRST_RETRY * 2 ** min(max(one.failures - 1, 0), 16), _LONGEST_RETRY) for one in failed)
+    waits = (min(_FIRST_RETRY * 2 ** min(max(one.failures - 1, 0), 16), _MAX_RETRY) for one in failed)
     return max((seconds(one.since) + wait for one, wait in zip(failed, waits, strict=True)), default=0.0)
 
 

@@ -10,7 +10,7 @@ import structlog
 from flota.base.background import TaskGroup
 from flota.manager.clock import Clock
 from flota.manager.orchestrator.tasks import is_news_for_tasks
-from flota.manager.scheduler.node_snapshot import picture_of
+from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Event, Store, StoreError, Transaction
 from flota.manager.volumes import homes
 from flota.manager.volumes.moves import targets, writes
@@ -29,9 +29,9 @@ from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
 _log = structlog.get_logger("moves")
 # Nodes that are asked for room, and that an error names.
-_MOST_ASKED, _MOST_NAMED = 5, 3
-# Seconds between looks at a node whose volumes have to move, and do not; and for a node to measure them.
-_LOOK_AGAIN, _MEASURE_LIMIT = 5.0, 600.0
+_MAX_ASKED, _MAX_NAMED = 5, 3
+# Seconds between checks of a node whose volumes have to move, and do not; and for a node to measure them.
+_RECHECK_INTERVAL, _MEASURE_LIMIT = 5.0, 600.0
 
 
 class Refused(FailedPrecondition):
@@ -71,16 +71,16 @@ class Moves(WatchLoop):
 
     async def plan(self, group: Group, only: Node | None = None) -> VolumeMove:
         """A move to the best node that can take the group, or to `only`; not stored yet. Raises Refused."""
-        picture, reasons = await picture_of(self._store), []
+        snapshot, reasons = await snapshot_of(self._store), []
         fitting: list[str] = []
-        for node in [only] if only is not None else targets.in_order(group, picture, self._store):
-            if why := targets.misfit(group, node, picture, self._store):
+        for node in [only] if only is not None else targets.in_order(group, snapshot, self._store):
+            if why := targets.misfit(group, node, snapshot, self._store):
                 reasons.append(f"{targets.name_of(node.id, self._store)}: {why}")
-            elif len(fitting := [*fitting, node.id]) == _MOST_ASKED:
+            elif len(fitting := [*fitting, node.id]) == _MAX_ASKED:
                 break
             await asyncio.sleep(0)
         if not fitting:
-            raise Refused("; ".join(reasons[:_MOST_NAMED]) or "there is no other node")
+            raise Refused("; ".join(reasons[:_MAX_NAMED]) or "there is no other node")
         source, why = await self._measure(group.node_id, group)
         if why := why or targets.stuck(group, source, self._store):
             raise Refused(f"{targets.name_of(group.node_id, self._store)}: {why}", fitting[0])
@@ -95,7 +95,7 @@ class Moves(WatchLoop):
                 rate = cluster.spec.volume_move_rate if cluster is not None else 0
                 return VolumeMove(id=new_id(self._rng), target_id=node_id, size_bytes=size, bytes_per_second=rate)
             reasons.append(f"{targets.name_of(node_id, self._store)}: {why}")
-        raise Refused("; ".join(reasons[:_MOST_NAMED]), fitting[0])
+        raise Refused("; ".join(reasons[:_MAX_NAMED]), fitting[0])
 
     async def _measure(self, node_id: str, group: Group) -> tuple[MeasureVolumesResponse, str]:
         try:
@@ -161,7 +161,7 @@ class Moves(WatchLoop):
         node_id = min(self._due, key=self._due.__getitem__)
         del self._due[node_id]
         try:
-            await self._look_at(node_id)
+            await self._examine(node_id)
         except (StoreError, FlotaError) as error:
             _log.warning("cannot commit", reason=str(error))
             self._due[node_id] = self._clock.now() + RETRY_DELAY
@@ -173,7 +173,7 @@ class Moves(WatchLoop):
         kept = {home.move.id for home in self._store.volume_homes} | self._running
         self.runners = {id: runner for id, runner in self.runners.items() if id in kept}
 
-    async def _look_at(self, node_id: str) -> None:
+    async def _examine(self, node_id: str) -> None:
         assert self._tasks is not None
         node, now = self._store.nodes.get(node_id), self._clock.now()
         ready = []
@@ -183,7 +183,9 @@ class Moves(WatchLoop):
                     await self._store.update(partial(writes.forget, group=group))
                 continue
             at = retry_at(group)
-            self._due[node_id] = min(self._due.get(node_id, now + _LOOK_AGAIN), at if at > now else now + _LOOK_AGAIN)
+            self._due[node_id] = min(
+                self._due.get(node_id, now + _RECHECK_INTERVAL), at if at > now else now + _RECHECK_INTERVAL
+            )
             if at <= now and has_turn(group, self._store):
                 ready.append(group)
         if ready and node_id not in self._planning:

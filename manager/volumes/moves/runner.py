@@ -13,7 +13,7 @@ import structlog
 
 from flota.base.background import cancel
 from flota.manager.clock import Clock
-from flota.manager.scheduler.node_snapshot import picture_of
+from flota.manager.scheduler.node_snapshot import snapshot_of
 from flota.manager.store import Store, StoreError, Transaction
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import Action, Step, decide, homes_in
@@ -33,13 +33,13 @@ from flota.v1.volume_transfers_pb2 import (
 
 _log = structlog.get_logger("moves")
 # The target has caught up after a pass of so few seconds, one that is hardly shorter than the one before, or so many.
-_SHORT_PASS, _SHRINKING, _MOST_PASSES = 0.3, 0.7, 8
+_SHORT_PASS, _SHRINKING, _MAX_PASSES = 0.3, 0.7, 8
 # Seconds between passes while the tasks may not be stopped.
 _IDLE_GAP = 5.0
 # Seconds without progress after which stopped tasks wait no longer.
 _STALL_LIMIT = 60.0
 # Seconds for a node to rename a volume, and tries at the former home.
-_RENAME_LIMIT, _RETIRE_TRIES = 20.0, 3
+_RENAME_LIMIT, _RETIRE_ATTEMPTS = 20.0, 3
 # Seconds between two decisions at least: a busy service causes many events.
 _CALM = 0.01
 
@@ -137,15 +137,15 @@ class Runner:
             passes.append(await stack.enter_async_context(transfer))
             await self._pass(passes[-1], 0)
         while _SHORT_PASS < (took := loop.time() - began) < before * _SHRINKING:
-            if self.status.pass_number >= _MOST_PASSES or not self._group().placed:
+            if self.status.pass_number >= _MAX_PASSES or not self._group().placed:
                 return
             began, before = loop.time(), took
             await self._round(passes, 0)
 
     async def _stop_tasks(self) -> None:
         if self._phase() == VolumeMove.PHASE_COPYING:
-            picture, target = await picture_of(self._store), self._store.nodes.get(self._move.target_id)
-            if target is not None and (why := targets.misfit(self._group(), target, picture, self._store)):
+            snapshot, target = await snapshot_of(self._store), self._store.nodes.get(self._move.target_id)
+            if target is not None and (why := targets.misfit(self._group(), target, snapshot, self._store)):
                 raise FailedPrecondition(f"{self._target_name()} cannot take it any longer: {why}")
         await self._store.update(lambda tx: writes.stop_tasks(tx, self._move, self._clock.now(), self._rng))
 
@@ -191,8 +191,8 @@ class Runner:
         """Returns what could not be done."""
         remark = ""
         for home in homes_in(self._move, self._store):
-            for tries in range(_RETIRE_TRIES):
-                await asyncio.sleep(tries * 2)
+            for attempts in range(_RETIRE_ATTEMPTS):
+                await asyncio.sleep(attempts * 2)
                 if not (why := await self._retire(self._move.source_id, home, undo=False)):
                     break
             else:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import first_refusal
-from flota.manager.scheduler.node_snapshot import Picture
+from flota.manager.scheduler.node_snapshot import NodeSnapshot
 from flota.manager.store import ReadTables
 from flota.manager.volumes.moves.groups import Group, group_of
 from flota.manager.volumes.moves.readers import is_global_reader
@@ -26,41 +26,41 @@ def slot_name(task: Task) -> str:
     return f"{task.service_annotations.name}.{task.slot}"
 
 
-def misfit(group: Group, node: Node, picture: Picture, tables: ReadTables) -> str:
+def misfit(group: Group, node: Node, snapshot: NodeSnapshot, tables: ReadTables) -> str:
     """Why the node cannot take the group's tasks, beside those that other moves bring; empty if it can."""
     for home in group.homes:
         if any(other.node_id == node.id for other in tables.volume_homes.by("name", home.name)):
             return f"it is the home of another volume {home.name}"
-    info = picture.nodes.nodes.get(node.id)
+    info = snapshot.nodes.nodes.get(node.id)
     if info is None:
         return "it was removed"
-    if (refusal := first_refusal(Demand(), info, picture.nodes)) is not None:
-        return refusal.reason(Demand(), info, picture.nodes)
+    if (refusal := first_refusal(Demand(), info, snapshot.nodes)) is not None:
+        return refusal.reason(Demand(), info, snapshot.nodes)
     own = {home.id for home in group.homes}
     others = {home.move.id: home for home in tables.volume_homes.by("target", node.id) if home.id not in own}
     coming = [task for home in others.values() if is_moving(home) for task in group_of(home, tables).future]
     # A task that wants to be beside another one comes after it.
-    tasks = sorted(group.future, key=lambda task: bool(picture.demand_of(task).near))
+    tasks = sorted(group.future, key=lambda task: bool(snapshot.demand_of(task).near))
     assumed: list[str] = []
     try:
         for task in (*coming, *tasks):
-            demand = replace(picture.demand_of(task), homes=(), volumes=())
+            demand = replace(snapshot.demand_of(task), homes=(), volumes=())
             if not task.id and len(assumed) >= len(coming):
                 # It may never run, and then reserves nothing.
                 demand = Demand(constraints=demand.constraints, platforms=demand.platforms)
-            refusal = first_refusal(demand, info, picture.nodes)
+            refusal = first_refusal(demand, info, snapshot.nodes)
             if refusal is not None and len(assumed) >= len(coming):
-                reason = refusal.reason(demand, info, picture.nodes)
+                reason = refusal.reason(demand, info, snapshot.nodes)
                 return f"{slot_name(task)}: {'it does not fulfil ' if refusal.name == 'constraints' else ''}{reason}"
             assumed.append(f"moved {len(assumed)}")
-            picture.nodes.assume(assumed[-1], info, demand)
+            snapshot.nodes.assume(assumed[-1], info, demand)
         return ""
     finally:
         for id in assumed:
-            picture.nodes.release(id)
+            snapshot.nodes.release(id)
 
 
-def in_order(group: Group, picture: Picture, tables: ReadTables) -> list[Node]:
+def in_order(group: Group, snapshot: NodeSnapshot, tables: ReadTables) -> list[Node]:
     """All other nodes, the best first: one with a copy, with few tasks.
 
     Last come the target of two failures, and the node with the only whole copy: the source is about to leave.
@@ -72,12 +72,12 @@ def in_order(group: Group, picture: Picture, tables: ReadTables) -> list[Node]:
     services = {task.service_id for task in group.future}
 
     def rank(node: Node) -> tuple[bool, int, int, int, str]:
-        siblings = sum(picture.nodes.by_service.get(id, {}).get(node.id, 0) for id in services)
-        load = picture.nodes.nodes[node.id].active + len(tables.volume_homes.by("target", node.id))
+        siblings = sum(snapshot.nodes.by_service.get(id, {}).get(node.id, 0) for id in services)
+        load = snapshot.nodes.nodes[node.id].active + len(tables.volume_homes.by("target", node.id))
         has = len(copies.intersection(volume.name for volume in node.description.volumes))
         return node.id in avoided, siblings, -has, load, node.id
 
-    return sorted((info.node for info in picture.nodes.nodes.values() if info.id != group.node_id), key=rank)
+    return sorted((info.node for info in snapshot.nodes.nodes.values() if info.id != group.node_id), key=rank)
 
 
 def stuck(group: Group, source: MeasureVolumesResponse, tables: ReadTables) -> str:

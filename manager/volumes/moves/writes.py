@@ -20,7 +20,7 @@ from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import MOVE_SERIALS, is_moving, is_unfinished, recorded_serial
 
-_LONGEST_ERROR = 500
+_MAX_ERROR = 500
 
 
 def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> VolumeMove:
@@ -36,7 +36,7 @@ def begin(tx: Transaction, group: Group, move: VolumeMove, now: float) -> Volume
         if home.epoch != seen.epoch or (tx.volume_homes.get(home.id) is None and home.HasField("meta")):
             raise FailedPrecondition(f"volume {home.name} has got another home meanwhile")
     begun = _in_phase(move, VolumeMove.PHASE_FAILED if move.error else VolumeMove.PHASE_COPYING, now)
-    begun.source_id, begun.error = group.node_id, move.error[:_LONGEST_ERROR]
+    begun.source_id, begun.error = group.node_id, move.error[:_MAX_ERROR]
     begun.began_at.CopyFrom(timestamp(now))
     begun.epochs.update({home.id: home.epoch for home in stored})
     if move.cause and stored[0].move.phase == VolumeMove.PHASE_FAILED:
@@ -118,7 +118,7 @@ def finish(tx: Transaction, move: VolumeMove, remark: str, is_retired: bool, now
     stored = homes_in(move, tx)
     if stored and stored[0].move.phase == VolumeMove.PHASE_ARRIVED:
         done = _in_phase(stored[0].move, VolumeMove.PHASE_DONE, now)
-        done.error, done.failures = remark[:_LONGEST_ERROR], 0
+        done.error, done.failures = remark[:_MAX_ERROR], 0
         for home in stored:
             changed = _with(home, done)
             if not is_retired:
@@ -134,7 +134,7 @@ def fail(tx: Transaction, move: VolumeMove, why: str, now: float) -> bool:
     if not stored or not is_moving(stored[0]):
         return False
     failed = _in_phase(stored[0].move, VolumeMove.PHASE_FAILED, now)
-    failed.error = why[:_LONGEST_ERROR]
+    failed.error = why[:_MAX_ERROR]
     failed.failures += 1
     _write(tx, stored, failed)
     _tell_tasks(tx, group_of(stored[0], tx), f"the move of its volume failed: {failed.error}", now)

@@ -10,7 +10,7 @@ from flota.v1.objects_pb2 import Node
 Range = IPv4Network | IPv6Network
 
 # A node with more reports wider ones.
-MOST_RANGES = 256
+MAX_RANGES = 256
 # Shorter prefixes are default routes in disguise: VPNs add 0.0.0.0/1 and 128.0.0.0/1, or 2000::/3.
 _SHORTEST = 7
 
@@ -39,9 +39,9 @@ def collapsed(ranges: Iterable[Range]) -> list[Range]:
 
 
 def reported(texts: Iterable[str]) -> list[str]:
-    """What a node tells managers of these: at most MOST_RANGES, which cover them all."""
+    """What a node tells managers of these: at most MAX_RANGES, which cover them all."""
     ranges = collapsed(parsed(texts))
-    while len(ranges) > MOST_RANGES:
+    while len(ranges) > MAX_RANGES:
         most = {one.version: 0 for one in ranges}
         for one in ranges:
             most[one.version] += 1

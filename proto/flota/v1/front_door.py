@@ -24,9 +24,9 @@ PORTS = (80, 443)
 # In the place of a service's name, for these ports.
 THE_DOOR = "the front door"
 # Bytes. HAProxy keeps a page, and a message's headers, in one buffer, of which each connection has its own.
-LARGEST_PAGE, MOST_HEADER_BYTES = 60 << 10, 16 << 10
+LARGEST_PAGE, MAX_HEADER_BYTES = 60 << 10, 16 << 10
 # How many entries of X-Forwarded-For an allow list can look at, and how many matches of an expression are replaced.
-MOST_FORWARDED, MOST_MATCHES = 8, 10
+MAX_FORWARDED, MAX_MATCHES = 8, 10
 # The protocols of routes that are chosen by the TLS server name.
 BY_SERVER_NAME = (HttpRoute.PROTOCOL_TCP, HttpRoute.PROTOCOL_PASSTHROUGH)
 # Releases before level 4 ignore routers and `auth`, and would serve such a route to everybody. So it has this in

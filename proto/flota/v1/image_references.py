@@ -16,7 +16,7 @@ _REFERENCE = re.compile(
     r"(?:@(?P<digest>[A-Za-z][A-Za-z0-9]*(?:[-_+.][A-Za-z][A-Za-z0-9]*)*:[0-9a-fA-F]{32,}))?",
     re.ASCII,
 )
-_LONGEST_NAME = 255
+_MAX_NAME = 255
 _HUB = "docker.io"
 _OFFICIAL = "library/"
 _LATEST = "latest"
@@ -38,8 +38,8 @@ class ImageReference:
         if found is None:
             hint = "repository names are lower case; " if text != text.lower() else ""
             raise ValueError(f"{hint}allowed is [HOST[:PORT]/]NAME[:TAG][@DIGEST]")
-        if len(found["name"]) > _LONGEST_NAME:
-            raise ValueError(f"its name is longer than {_LONGEST_NAME} characters")
+        if len(found["name"]) > _MAX_NAME:
+            raise ValueError(f"its name is longer than {_MAX_NAME} characters")
         host, slash, path = found["name"].partition("/")
         if not slash or not ("." in host or ":" in host or host == "localhost" or host != host.lower()):
             host, path = _HUB, found["name"]

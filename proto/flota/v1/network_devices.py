@@ -6,7 +6,7 @@ A parent like eth0.20 is VLAN 20 on eth0: its node makes the device where it is 
 from collections.abc import Collection
 
 # A node with more says nothing of them.
-MOST_DEVICES = 200
+MAX_DEVICES = 200
 # Of single containers and virtual machines, flota's and others': they come and go too often to tell managers of them.
 _SHORT_LIVED = ("veth", "fl-", "cali", "lxc", "tap", "vnet")
 _VLANS = range(1, 4095)
@@ -23,7 +23,7 @@ def vlan_of(name: str) -> tuple[str, int] | None:
 def reported(names: Collection[str]) -> list[str]:
     """The devices that a node tells managers of."""
     told = sorted(filter(_is_reported, names))
-    return told if len(told) <= MOST_DEVICES else []
+    return told if len(told) <= MAX_DEVICES else []
 
 
 def has_device(devices: Collection[str], parent: str) -> bool:

@@ -6,7 +6,7 @@ from functools import lru_cache
 from flota.v1.types_pb2 import TunnelKey
 
 # A node has one key, and two while one replaces the other.
-MOST_KEYS = 2
+MAX_KEYS = 2
 _KEY_SIZE = 32
 # Seconds after a node was found at another address in which it goes back to the former one, if that returns.
 ORIGINAL_WITHIN = 300.0

@@ -21,7 +21,7 @@ TUNNEL_PORT = 51822
 TUNNEL_RANGES = {4: "240.0.0.0/6", 6: "fd7a:f109::/96"}
 # A second address of each node, which is never relayed.
 PROBE_RANGE = "244.0.0.0/6"
-MOST_UNREACHED = 20
+MAX_UNREACHED = 20
 # Not routed on the Internet. Python's `is_private` also counts ranges that stand for public ones in documentation.
 _PRIVATE = tuple(
     map(

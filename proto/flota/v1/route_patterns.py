@@ -10,7 +10,7 @@ from functools import lru_cache
 
 LONGEST = 1024
 # HAProxy numbers groups up to 9; a replacement needs two of them for the text around the match.
-MOST_GROUPS = 7
+MAX_GROUPS = 7
 # An upper bound of a compiled pattern's size in bytes, of which PCRE2 allows 65,535. It copies a repeated group.
 _LARGEST, _CLASS_SIZE, _ATOM_SIZE, _DEEPEST = 25_000, 40, 8, 20
 _REPEAT = re.compile(r"(?:[*+?]|\{([0-9]{1,4})(,([0-9]{0,4}))?\})\??")
@@ -60,8 +60,8 @@ def translate(source: str) -> Pattern:
 
 def replacement_parts(pattern: Pattern, replacement: str) -> list[str | int]:
     """Texts and numbers of groups, as Go's Regexp.Expand reads a template. Raises BadPattern."""
-    if len(pattern.groups) > MOST_GROUPS:
-        raise BadPattern(f"at most {MOST_GROUPS} groups may capture; write (?:…) for the others")
+    if len(pattern.groups) > MAX_GROUPS:
+        raise BadPattern(f"at most {MAX_GROUPS} groups may capture; write (?:…) for the others")
     parts: list[str | int] = []
     at = 0
     for found in _REFERENCE.finditer(replacement):

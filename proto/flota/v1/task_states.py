@@ -54,8 +54,8 @@ def is_wanted(task: Task) -> bool:
     return task.desired_state <= TaskState.TASK_STATE_RUNNING
 
 
-def is_set_aside(task: Task) -> bool:
-    """True when the task is unwanted only because its node fell silent: its worker is not told to stop it."""
+def is_presumed_lost(task: Task) -> bool:
+    """True when the task is unwanted only because its node became unreachable: its worker is not told to stop it."""
     return task.desired_state == TaskState.TASK_STATE_SHUTDOWN and task.HasField("set_aside")
 
 

@@ -16,7 +16,7 @@ from flota.specs.syntax.mounts import (
     set_recursive,
 )
 from flota.specs.syntax.units import duration_message, parse_duration
-from flota.specs.volumes.copy_rules import MOST_COPIES
+from flota.specs.volumes.copy_rules import MAX_COPIES
 from flota.specs.words import word, words
 from flota.stacks.compose.canonical.entries import file_mode
 from flota.stacks.compose.canonical.leaves import (
@@ -39,7 +39,7 @@ from flota.v1.types_pb2 import Mount, OnLoss
 _BIND: Reader = fields({"propagation": same, "create_host_path": flag, "recursive": same, "selinux": same})
 _IMAGE: Reader = fields({"subpath": text})
 _EXTENSION = "x-flota"
-_COPIES: Reader = fields({"copies": count(1, MOST_COPIES), "on_loss": text} | dict.fromkeys(DURATIONS, duration))
+_COPIES: Reader = fields({"copies": count(1, MAX_COPIES), "on_loss": text} | dict.fromkeys(DURATIONS, duration))
 _VOLUME: Reader = fields(
     {"labels": pairs(), "nocopy": flag, "subpath": text, AFFINITY: same, ON_LOSS: text, _EXTENSION: _COPIES}
 )

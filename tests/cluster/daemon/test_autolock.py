@@ -46,7 +46,7 @@ def tells_nothing(daemon: Daemon) -> bool:
     )
 
 
-async def is_silent(daemon: Daemon) -> bool:
+async def is_unreachable(daemon: Daemon) -> bool:
     return tells_nothing(daemon)
 
 
@@ -118,7 +118,7 @@ async def test_the_key_changes_on_all_managers_while_they_work(daemons: list[Dae
     await third.join(begun.tokens.worker, begun.address)
     old = await set_autolock(first, True)
     for daemon in (first, second):
-        await eventually(lambda daemon=daemon: is_silent(daemon))
+        await eventually(lambda daemon=daemon: is_unreachable(daemon))
     new = await set_autolock(second, True, rotate=True)
     assert new not in ("", old)
     for daemon in (first, second):
@@ -157,7 +157,7 @@ async def test_a_manager_that_is_demoted_is_not_locked(daemons: list[Daemon]) ->
     first, second, _ = daemons
     begun = await first.init(spec=locking())
     joined = await second.join(begun.tokens.manager, begun.address)
-    await eventually(lambda: is_silent(second))
+    await eventually(lambda: is_unreachable(second))
     await first.set_role(joined.node_id, WORKER)
 
     async def is_plain_worker() -> bool:
@@ -178,7 +178,7 @@ async def test_who_lost_the_key_can_leave_and_join_again(daemons: list[Daemon]) 
     first, second, third = daemons
     begun = await first.init(spec=locking())
     await asyncio.gather(*(daemon.join(begun.tokens.manager, begun.address) for daemon in (second, third)))
-    await eventually(lambda: is_silent(second))
+    await eventually(lambda: is_unreachable(second))
     await second.stop()
     await second.start()
     assert (await second.info()).state == InfoResponse.STATE_LOCKED

@@ -65,7 +65,7 @@ def alive(pid: int) -> bool:
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     # Who would end by itself is given the time for it, however busy this machine is.
-    monkeypatch.setattr(processes, "_PATIENCE", 60.0)
+    monkeypatch.setattr(processes, "_TIMEOUT", 60.0)
     world = World(tmp_path)
     yield world
     await world.child.stop()
@@ -190,7 +190,7 @@ async def test_a_process_that_cannot_become_what_it_is_told_says_so(world: World
 async def test_a_child_that_does_not_end_by_itself_is_made_to(
     world: World, word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(processes, "_PATIENCE", 0.2)
+    monkeypatch.setattr(processes, "_TIMEOUT", 0.2)
     await world.child.start(told(word))
     await world.child.stop()
     assert not alive(world.lines[0][0])
@@ -251,7 +251,7 @@ async def test_children_end_when_their_daemon_is_killed(tmp_path: Path) -> None:
 
 
 async def test_a_new_daemon_waits_for_what_a_killed_one_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "_PATIENCE", 0.2)
+    monkeypatch.setattr(processes, "_TIMEOUT", 0.2)
     left = spawn(sys.executable, "-S", "-c", "input()", stdin=subprocess.PIPE)
     write_pid_file(tmp_path / "worker.pid", left.pid)
     waiting = asyncio.create_task(until_predecessor_ended("worker", tmp_path / "worker.pid"))

@@ -37,14 +37,14 @@ from flota.v1.process_pb2 import NodeRecord
 from tests.addresses import free_address
 from tests.cluster.daemon.daemons import ROOT, Daemon, eventually, refusal
 
-STAND_IN = [sys.executable, "-m", "tests.cluster.daemon.worker"]
+FAKE_WORKER = [sys.executable, "-m", "tests.cluster.daemon.worker"]
 MUTE = [sys.executable, "-S", str(Path(__file__).with_name("child_program.py"))]
 
 
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    node = make_node(tmp_path, STAND_IN)
+    node = make_node(tmp_path, FAKE_WORKER)
     await node.start()
     following = asyncio.create_task(ClusterSync(node).run())
     yield node

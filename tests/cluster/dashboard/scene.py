@@ -140,9 +140,9 @@ def check_legible(page: Page) -> None:
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), f"{page.url} is too wide"
 
 
-def visit(browser: Browser, link: str, **look: Any) -> Page:
+def visit(browser: Browser, link: str, **style: Any) -> Page:
     """A page that came in by the one-time link."""
-    page = new_page(browser, link.partition("/enter")[0], **look)
+    page = new_page(browser, link.partition("/enter")[0], **style)
     page.goto(link)
     page.wait_for_selector(".summary")
     return page

@@ -34,7 +34,7 @@ def take(page: Page, browser: Browser, path: Path) -> None:
     print(f"{path}: {path.stat().st_size // 1000} kB")
 
 
-def pictures(page: Page, browser: Browser, folder: Path) -> None:
+def screenshots(page: Page, browser: Browser, folder: Path) -> None:
     """All of them, from a page of a dashboard of the shop."""
     folder.mkdir(parents=True, exist_ok=True)
     page.goto("/")
@@ -57,7 +57,7 @@ def pictures(page: Page, browser: Browser, folder: Path) -> None:
     take(page, browser, folder / "plan.webp")
 
 
-def team_pictures(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
+def team_screenshots(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
     """Those at the dashboard's route."""
     operator = team.enter(browser, team.invite(lab, "ben", "--role=operator", "--stack=shop"), height=860)
     expect(operator.locator(".own")).to_contain_text("shop_site", timeout=60_000)
@@ -87,8 +87,8 @@ def team_pictures(lab: Lab, root: str, browser: Browser, folder: Path) -> None:
     take(admin, browser, folder / "crash.webp")
 
 
-def wiki_pictures(lab: Lab, browser: Browser, scratch: Path, folder: Path) -> None:
-    """Runs of a schedule, and a volume whose node is silent."""
+def wiki_screenshots(lab: Lab, browser: Browser, scratch: Path, folder: Path) -> None:
+    """Runs of a schedule, and a volume whose node is unreachable."""
     m1 = lab.nodes["m1"]
     wiki.follow(lab, scratch)
     m1.flota("volume", "backup", "create", "wiki_data")
@@ -112,10 +112,10 @@ def main(folder: Path) -> None:
         deploy(lab, Path(scratch))
         root = team.give_route(lab)
         with dashboard(lab.nodes["m1"].host) as link, chromium(*team.resolving(lab, "m1")) as browser:
-            pictures(visit(browser, link, height=860), browser, folder)
+            screenshots(visit(browser, link, height=860), browser, folder)
             team.add_site(lab)
-            team_pictures(lab, root, browser, folder)
-            wiki_pictures(lab, browser, Path(scratch), folder)
+            team_screenshots(lab, root, browser, folder)
+            wiki_screenshots(lab, browser, Path(scratch), folder)
 
 
 if __name__ == "__main__":

@@ -81,9 +81,9 @@ def invite(lab: Lab, name: str, *rights: str) -> str:
     return link[0]
 
 
-def enter(browser: Browser, link: str, **look: object) -> Page:
+def enter(browser: Browser, link: str, **style: object) -> Page:
     """A new browser that has accepted the invitation."""
-    page = new_page(browser, f"https://{HOST}", **look)
+    page = new_page(browser, f"https://{HOST}", **style)
     page.goto(link)
     page.get_by_role("button", name="Open the dashboard").click()
     page.wait_for_selector(".summary")

@@ -68,7 +68,7 @@ def test_logs_of_all_nodes_live_with_search(page: Page) -> None:
     expect(lines.first).to_contain_text("<img src=x onerror=alert(1)> sent")
 
 
-def test_why_a_task_waits_as_a_picture(page: Page) -> None:
+def test_why_a_task_waits_as_a_chart(page: Page) -> None:
     page.keyboard.press("g")
     page.keyboard.press("t")
     page.get_by_role("link", name="New stack").click()

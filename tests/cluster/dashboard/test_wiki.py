@@ -1,4 +1,4 @@
-"""Volumes, backups, runs, commits and a silent node in the browser, and what `doctor` says of the route.
+"""Volumes, backups, runs, commits and an unreachable node in the browser, and what `doctor` says of the route.
 
 The tests share a lab, and follow each other.
 """
@@ -150,7 +150,7 @@ def test_doctor_and_status_say_why_the_route_does_not_answer(lab: Lab, root: str
     wait_until(lambda: "dashboard" not in m1.flota("status", check=False), "the report ends without a visitor")
 
 
-def test_a_silent_node_with_a_volume(lab: Lab, browser: Browser, operator: Page, viewer: Page) -> None:
+def test_an_unreachable_node_with_a_volume(lab: Lab, browser: Browser, operator: Page, viewer: Page) -> None:
     viewer.goto("/services/wiki_db")
     home = viewer.locator("#tasks [data-label=Node]").inner_text()
     lab.kill(home)

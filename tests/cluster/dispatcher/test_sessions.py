@@ -21,7 +21,7 @@ from flota.v1.types_pb2 import TaskState
 from tests.cluster.manager.processes import ManagerProcess
 from tests.unit.dispatcher.swarm import READY, RUNNING, Agent
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 class Crowd:
@@ -106,7 +106,7 @@ async def test_a_task_outlives_the_leader_and_is_not_moved(crowd: Crowd) -> None
     await leader.kill()
     assert isinstance(await agent.ending(agent.session_stream), FlotaError)
 
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while True:
             try:
                 await agent.connect(session_id=agent.session_id)
@@ -142,7 +142,7 @@ async def test_logs_flow_through_followers(crowd: Crowd) -> None:
     publisher = LogBrokerStub(agent.channel)
     listening = publisher.ListenSubscriptions(ListenSubscriptionsRequest())
     channel: grpc.aio.Channel = local_channel(f"unix://{other.socket}")
-    async with channel, asyncio.timeout(PATIENCE):
+    async with channel, asyncio.timeout(TIMEOUT):
         request = SubscribeLogsRequest()
         request.selector.service_ids.append(created.service.id)
         subscriber = LogsStub(channel).SubscribeLogs(request)

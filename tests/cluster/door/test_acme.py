@@ -93,7 +93,7 @@ class Leader:
         return {secret.spec.annotations.name for secret in self.store.secrets}
 
     @property
-    def troubles(self) -> dict[str, str]:
+    def problems(self) -> dict[str, str]:
         return dict(self.store.services.get("s").certificate_troubles)
 
     def account(self, server: Pebble, folder: Path) -> tuple[client.ClientV2, messages.RegistrationResource]:
@@ -132,7 +132,7 @@ async def test_renewals_follow_the_server_s_advice(tmp_path: Path) -> None:
         leader.loop, leader.ahead = leader.new_loop(), second.advised_at + 1 - time.time()
         await leader.loop._round()
         assert leader.certificate().ari_id != second.ari_id
-        assert leader.troubles == {}
+        assert leader.problems == {}
 
 
 async def test_the_host_of_the_dashboard_gets_a_certificate(tmp_path: Path) -> None:
@@ -155,18 +155,18 @@ async def test_another_server_takes_over_at_once_and_may_need_an_external_accoun
         first = leader.data()
         await leader.configure(real)
         await leader.settle()
-        assert "--acme-eab-secret" in leader.troubles[HOST]
+        assert "--acme-eab-secret" in leader.problems[HOST]
         await leader.configure(eab_secret="binding", profile="shortlived")
         await leader.settle()
-        assert "there is no secret binding" in leader.troubles[HOST]
+        assert "there is no secret binding" in leader.problems[HOST]
         await leader.add("binding", f"kid-1:{HMAC_KEY}\n".encode(), {PURPOSE: EAB})
         await leader.settle()
-        assert "the server has no profile shortlived" in leader.troubles[HOST]
+        assert "the server has no profile shortlived" in leader.problems[HOST]
         assert leader.data() == first, "it is served until there is another"
         await leader.configure(profile="")
         await leader.settle()
         assert leader.certificate().issuer != read(first).issuer
-        assert leader.troubles == {}
+        assert leader.problems == {}
         assert not leader.store.cluster.certificate_retries
 
 
@@ -189,14 +189,14 @@ async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks_also_by_the_ne
         await leader.settle()
         leader.loop, leader.ahead = leader.new_loop(), HOUR
         assert await leader.settle() == pytest.approx(HOUR, abs=200)
-        assert (server.asked, len(leader.troubles)) == (1, 2)
+        assert (server.asked, len(leader.problems)) == (1, 2)
         leader.ahead = 2 * HOUR + 1
         await leader.settle()
         assert server.asked == 2
         server.shutdown()
     await leader.configure(server_url="")
     await leader.settle()
-    assert leader.troubles == {}, "nobody is asked any longer"
+    assert leader.problems == {}, "nobody is asked any longer"
 
 
 class Rationing(Busy):
@@ -247,7 +247,7 @@ async def test_a_rate_limit_holds_up_its_host_only_and_orders_name_the_profile(t
         )
         wait = await leader.settle()
         server.shutdown()
-    assert leader.troubles == {"blog.example.com": "too many certificates"}
+    assert leader.problems == {"blog.example.com": "too many certificates"}
     assert wait == pytest.approx(HOUR, abs=200)
     assert leader.certificate().names == (HOST,)
     assert server.profiles == {"shortlived"}
@@ -255,11 +255,11 @@ async def test_a_rate_limit_holds_up_its_host_only_and_orders_name_the_profile(t
 
 async def test_a_change_of_the_settings_ends_a_request_that_hangs() -> None:
     leader = await Leader.of(HOST)
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        silent.setblocking(False)
-        await leader.configure(server_url=f"https://127.0.0.1:{silent.getsockname()[1]}/dir")
+    with socket.create_server(("127.0.0.1", 0)) as unreachable:
+        unreachable.setblocking(False)
+        await leader.configure(server_url=f"https://127.0.0.1:{unreachable.getsockname()[1]}/dir")
         step = asyncio.create_task(leader.loop._round())
-        connection, _ = await asyncio.get_running_loop().sock_accept(silent)
+        connection, _ = await asyncio.get_running_loop().sock_accept(unreachable)
         with connection:
             await leader.configure(server_url="")
             await step

@@ -16,7 +16,7 @@ from flota.door.faults import Faults
 from flota.door.model import State
 from flota.door.proxy import refusal
 from flota.specs.errors import SpecError
-from flota.specs.rules.routes import MOST_BODY_BYTES, MOST_ITEMS, check_route
+from flota.specs.rules.routes import MAX_BODY_BYTES, MAX_ITEMS, check_route
 from flota.v1.front_door import LARGEST_PAGE
 from flota.v1.objects_pb2 import Service
 from flota.v1.routes_pb2 import HttpRoute
@@ -70,8 +70,8 @@ OPTIONS = {
     "sticky_cookie": NAME, "users": st.lists(USER, max_size=3), "access_log": st.booleans(),
     "request_headers": st.dictionaries(NAME, VALUE, max_size=4),
     "response_headers": st.dictionaries(NAME, VALUE, max_size=4),
-    "allowed": st.lists(NETWORK, max_size=3) | st.just([f"10.0.{n // 250}.{n % 250}" for n in range(MOST_ITEMS)]),
-    "max_body_bytes": st.sampled_from([1, MOST_BODY_BYTES]), "max_requests": st.sampled_from([1, 2**32 - 1]),
+    "allowed": st.lists(NETWORK, max_size=3) | st.just([f"10.0.{n // 250}.{n % 250}" for n in range(MAX_ITEMS)]),
+    "max_body_bytes": st.sampled_from([1, MAX_BODY_BYTES]), "max_requests": st.sampled_from([1, 2**32 - 1]),
     "burst": st.sampled_from([1, 2**32 - 1]), "timeout": st.sampled_from([{"nanos": 10**6}, {"seconds": 86400}]),
     "maintenance": st.booleans(), "compress": st.booleans(), "strip_path": st.booleans(), "rewrite": PATH,
     "redirect": URL, "auth": URL, "sign_in": URL, "auth_headers": st.lists(NAME, max_size=2),

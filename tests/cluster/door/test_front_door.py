@@ -244,14 +244,14 @@ def test_certificates_come_by_themselves(swarm: Swarm, acme: tuple[str, Path]) -
     def serial(address: str) -> str:
         """Of the certificate that a visitor sees; empty while he does not trust any."""
 
-        async def look() -> str:
+        async def poll() -> str:
             _, writer = await secure.connect(address)
             found = str(writer.get_extra_info("peercert")["serialNumber"])
             writer.close()
             return found
 
         with suppress(OSError):
-            return asyncio.run(look())
+            return asyncio.run(poll())
         return ""
 
     first = {

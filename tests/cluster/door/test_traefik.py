@@ -20,7 +20,7 @@ import pytest
 
 from flota.cli.output.routes import request_of
 from flota.specs.routing.matching import has_host, route_for
-from flota.v1.front_door import MOST_MATCHES
+from flota.v1.front_door import MAX_MATCHES
 from flota.v1.route_patterns import replace_all
 from flota.v1.routes_pb2 import HttpRoute
 from tests.cluster.door.label_sets import TLS_OPTIONS, LabelSet, label_set
@@ -321,7 +321,7 @@ def test_all_matches_of_an_expression_are_replaced(front: Door, program: int, tm
             theirs = real.ask(f"{name}.test{path}").seen["target"]
             ours = front.ask(f"{name}.test{path}").seen["target"], "/" + replace_all(*change, path).removeprefix("/")
             assert ours == ("/" + theirs.removeprefix("/"),) * 2, (change, path)
-    assert [front.ask(f"s0.test/{'a' * count}").status for count in (MOST_MATCHES, MOST_MATCHES + 1)] == [200, 400]
+    assert [front.ask(f"s0.test/{'a' * count}").status for count in (MAX_MATCHES, MAX_MATCHES + 1)] == [200, 400]
 
 
 @pytest.mark.soak

@@ -122,7 +122,7 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
 
 
 @pytest.mark.soak
-def test_a_webhook_makes_it_look_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
+def test_a_webhook_makes_it_poll_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
     with Swarm(make_lab(3, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
         shop.via = "m2"

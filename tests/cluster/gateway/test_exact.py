@@ -133,8 +133,8 @@ def test_a_container_shares_the_network_and_the_volumes_of_another(clean: Any) -
     web.exec_run(["touch", "/data/one", "/more/two"])
     web.reload()
     address = web.attrs["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
-    look = ["sh", "-c", "hostname; ip -o -4 addr show eth0 | grep -o 172[0-9.]*; ls /data /more | grep ."]
-    said = clean.containers.run("busybox", look, remove=True, network_mode="container:web", volumes_from=["web:ro"])
+    poll = ["sh", "-c", "hostname; ip -o -4 addr show eth0 | grep -o 172[0-9.]*; ls /data /more | grep ."]
+    said = clean.containers.run("busybox", poll, remove=True, network_mode="container:web", volumes_from=["web:ro"])
     assert said.decode().split() == [web.id[:12], address, "/data:", "one", "/more:", "two"]
     assert len(clean.volumes.list()) == 2, "what --rm removes takes nothing of the other along"
     beside = clean.containers.create("busybox", ["true"], network_mode=f"container:{web.id[:12]}")
@@ -257,18 +257,18 @@ def test_gpus_are_dealt_out_as_their_makers_describe_them(clean: Any, swarm: Lab
     node = swarm.nodes["m1"]
     edits = {"deviceNodes": [{"path": "/dev/gpu0", "hostPath": "/dev/zero"}], "env": ["GPU=here"]}
     described = {"cdiVersion": "0.6.0", "kind": "example.com/gpu", "devices": [{"name": "0", "containerEdits": edits}]}
-    look = ["sh", "-c", "head -c 3 /dev/gpu0 | wc -c; echo $GPU"]
+    poll = ["sh", "-c", "head -c 3 /dev/gpu0 | wc -c; echo $GPU"]
     with pytest.raises(APIError, match="could not select device driver"):
-        clean.containers.run("busybox", look, device_requests=[DeviceRequest(count=-1, capabilities=[["gpu"]])])
+        clean.containers.run("busybox", poll, device_requests=[DeviceRequest(count=-1, capabilities=[["gpu"]])])
     file = node.run_directory / "cdi/example.json"
     file.parent.mkdir()
     file.write_text(json.dumps(described))
     try:
         wait_until(lambda: "example.com/gpu=0" in node.flota("node", "inspect", "self"), "the node offers it")
         asked = [DeviceRequest(count=-1, capabilities=[["gpu"]])]
-        assert clean.containers.run("busybox", look, device_requests=asked, remove=True) == b"3\nhere\n"
+        assert clean.containers.run("busybox", poll, device_requests=asked, remove=True) == b"3\nhere\n"
         created = ("service", "create", "--detach", "--restart-condition", "none", "--gpus")
-        node.flota(*created, "all", "--name", "one", "busybox", "sh", "-c", f"{look[2]}; sleep 1000")
+        node.flota(*created, "all", "--name", "one", "busybox", "sh", "-c", f"{poll[2]}; sleep 1000")
         wait_until(lambda: "here" in node.flota("service", "logs", "--raw", "one"), "it has the device")
         node.flota(*created, "1", "--name", "two", "busybox", "true")
         words = "asked for are 1 gpu"
@@ -317,10 +317,10 @@ def test_what_an_image_has_can_be_mounted(clean: Any, swarm: Lab) -> None:
     made.wait()
     made.commit("site", "1")
     made.remove()
-    look = ["sh", "-c", "cat /www/index; touch /www/new 2>&1 | grep -o Read-only"]
+    poll = ["sh", "-c", "cat /www/index; touch /www/new 2>&1 | grep -o Read-only"]
     mount = {"Type": "image", "Source": "site:1", "Target": "/www", "ImageOptions": {"Subpath": "site"}}
     host = clean.api.create_host_config() | {"Mounts": [mount]}
-    container = clean.containers.get(clean.api.create_container("busybox", look, host_config=host)["Id"])
+    container = clean.containers.get(clean.api.create_container("busybox", poll, host_config=host)["Id"])
     container.start()
     container.wait()
     assert container.logs() == b"page\nRead-only\n"

@@ -59,9 +59,9 @@ def files_are_the_services_own(m1: LabNode) -> None:
     """Of a service with a secret, a config that is replaced while it runs, and a mounted image."""
     for kind, name in (("secret", "key"), ("config", "page-1"), ("config", "page-2")):
         m1.exec(["flota", kind, "create", name, "-"], input=f"{name}\n")
-    look = "stat -c '%u %a %n'"
-    program = f"""{look} /run/secrets/key /page /tools/bin/busybox; cat /run/secrets/key /page
-        until grep page-2 /page; do sleep 0.1; done; {look} /page; sleep 999"""
+    poll = "stat -c '%u %a %n'"
+    program = f"""{poll} /run/secrets/key /page /tools/bin/busybox; cat /run/secrets/key /page
+        until grep page-2 /page; do sleep 0.1; done; {poll} /page; sleep 999"""
     places = ("--secret", "source=key,mode=0400", "--config", "source=page-1,target=/page,uid=1000,mode=0440")
     places += ("--mount", "type=image,source=busybox:latest,target=/tools", "--on-config-change", "nothing")
     m1.flota("service", "create", "--detach=false", "--name", "files", *places, "busybox", "sh", "-c", program)

@@ -75,7 +75,7 @@ async def test_a_broken_connection_goes_on_within_the_pull(store: ImageStore, be
 
 
 async def test_the_next_pull_goes_on_also_after_a_restart(between: Proxy, tmp_path: Path) -> None:
-    between.cuts = [FAR] + [0] * fetching.TRIES
+    between.cuts = [FAR] + [0] * fetching.ATTEMPTS
     name = f"{between.address}/resumed:1"
     async with started(tmp_path) as store:
         with pytest.raises(
@@ -101,7 +101,7 @@ async def test_a_server_that_knows_no_ranges_sends_all_of_it_again(store: ImageS
 
 
 async def test_what_had_come_is_damaged(between: Proxy, tmp_path: Path) -> None:
-    between.cuts = [FAR] + [0] * fetching.TRIES
+    between.cuts = [FAR] + [0] * fetching.ATTEMPTS
     name = f"{between.address}/resumed:1"
     async with started(tmp_path) as store:
         with pytest.raises(RegistryUnavailable):

@@ -30,7 +30,7 @@ MESH = Path(__file__).parents[1] / "mesh"
 # Seconds between two requests.
 PAUSE = "0.05"
 # That a refusal may take on a machine which is busy with other tests. A quiet one has it within one (docs/security.md).
-PATIENCE = 30.0
+TIMEOUT = 30.0
 STAYING = ("m1", "m2", "w1")
 
 
@@ -52,7 +52,7 @@ def requests(lab: Lab) -> Iterator[dict[str, Any]]:
         result |= json.loads(process.communicate()[0])
 
 
-async def silence() -> AsyncIterator[WorkerReport]:
+async def idle_time() -> AsyncIterator[WorkerReport]:
     """A worker that has nothing to report."""
     await asyncio.Event().wait()
     yield WorkerReport()
@@ -63,7 +63,7 @@ def watch(channel: grpc.aio.Channel) -> Any:
 
 
 def reports(channel: grpc.aio.Channel) -> Any:
-    return DispatcherStub(channel).Reports(silence())
+    return DispatcherStub(channel).Reports(idle_time())
 
 
 async def refusals(
@@ -78,7 +78,7 @@ async def refusals(
     since = time.monotonic()
     taken = {}
     for name, channel in channels.items():
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             ended = await ending[name]
             await refused(stream(channel))
             taken[name] = max(0.0, ended - since)

@@ -19,7 +19,7 @@ from tests.cluster.manager import log_on_disk
 from tests.cluster.manager.failing_disk import FailingDisk, FailingSyncs
 from tests.cluster.manager.processes import ManagerProcess
 
-PATIENCE = 60
+TIMEOUT = 60
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ async def write(manager: ManagerProcess, name: str) -> str:
     """Acknowledged in the end, perhaps at the second attempt."""
     spec = ConfigSpec(data=bytes(4000))
     spec.annotations.name = name
-    async with asyncio.timeout(PATIENCE), manager.control() as control:
+    async with asyncio.timeout(TIMEOUT), manager.control() as control:
         while True:
             try:
                 await control.CreateConfig(CreateConfigRequest(spec=spec), timeout=10)
@@ -53,7 +53,7 @@ async def write(manager: ManagerProcess, name: str) -> str:
 
 
 async def names(manager: ManagerProcess) -> set[str]:
-    async with asyncio.timeout(PATIENCE), manager.control() as control:
+    async with asyncio.timeout(TIMEOUT), manager.control() as control:
         while True:
             with suppress(grpc.aio.AioRpcError):
                 answer = await control.ListConfigs(ListConfigsRequest(), timeout=10)
@@ -61,9 +61,9 @@ async def names(manager: ManagerProcess) -> set[str]:
             await asyncio.sleep(0.05)
 
 
-async def trouble(manager: ManagerProcess, there: bool) -> str:
-    """What the manager tells its daemon, once there is trouble, or none."""
-    async with asyncio.timeout(PATIENCE), local_channel(f"unix://{manager.socket}") as channel:
+async def problem(manager: ManagerProcess, there: bool) -> str:
+    """What the manager tells its daemon, once there is problem, or none."""
+    async with asyncio.timeout(TIMEOUT), local_channel(f"unix://{manager.socket}") as channel:
         async for report in ManagerHereStub(channel).WatchManager(WatchManagerRequest()):
             if bool(report.trouble) == there:
                 return report.trouble
@@ -82,11 +82,11 @@ async def test_a_leader_whose_syncs_fail_steps_down_and_comes_back_with_everythi
     disk.fail()
     # The last block may have room; then the leader cannot keep what it is asked to, and another one leads.
     acknowledged |= {await write(second, f"meanwhile{number}") for number in range(20)}
-    assert "No space left on device" in await trouble(first, there=True)
+    assert "No space left on device" in await problem(first, there=True)
     assert "the disk cannot be written: not taking part until it can" in (first.directory / "log").read_text()
     assert await names(third) == acknowledged
     # The others know why it does not take part.
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while not (told := {node.manager_status.trouble for node in await second.nodes()} - {""}):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     assert "No space left on device" in told.pop()
@@ -98,7 +98,7 @@ async def test_a_leader_whose_syncs_fail_steps_down_and_comes_back_with_everythi
     assert refused.value.code() != grpc.StatusCode.DEADLINE_EXCEEDED
     assert await third.start(third.config()) == "ready"
     disk.mend()
-    assert await trouble(first, there=False) == ""
+    assert await problem(first, there=False) == ""
     acknowledged.add(await write(first, "afterwards"))
     # All lose power at once.
     for manager in managers:
@@ -121,12 +121,12 @@ async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_ba
 
     async def tell(what: Callable[[int], None]) -> None:
         assert first.process is not None
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await asyncio.to_thread(what, first.process.pid)
 
     async def why_not(manager: ManagerProcess) -> str:
         """The first refusal that says who is missing."""
-        async with asyncio.timeout(PATIENCE), manager.control() as control:
+        async with asyncio.timeout(TIMEOUT), manager.control() as control:
             while True:
                 with pytest.raises(grpc.aio.AioRpcError) as refused:
                     await control.CreateConfig(CreateConfigRequest(spec=ConfigSpec(data=b"x")), timeout=10)
@@ -141,14 +141,14 @@ async def test_a_leader_whose_disk_is_broken_is_named_by_the_others_and_comes_ba
         acknowledged = {await write(second, f"before{number}") for number in range(3)}
         await tell(broken.fail)
         acknowledged |= {await write(second, f"meanwhile{number}") for number in range(3)}
-        assert "Input/output error" in await trouble(first, there=True)
+        assert "Input/output error" in await problem(first, there=True)
         assert "the disk cannot be written: not taking part until it can" in (first.directory / "log").read_text()
         assert await names(third) == acknowledged
         await third.kill()
         assert "its disk refuses: [Errno 5] Input/output error" in await why_not(second)
         assert await third.start(third.config()) == "ready"
         await tell(broken.mend)
-        assert await trouble(first, there=False) == ""
+        assert await problem(first, there=False) == ""
         acknowledged.add(await write(first, "afterwards"))
         # It ends while its disk is broken, and begins on a good one.
         await tell(broken.fail)

@@ -11,8 +11,8 @@ import sys
 from collections import Counter
 
 # Seconds. On a busy machine an answer may take long; an error is an error at once.
-PATIENCE = 60.0
-MOST = 200
+TIMEOUT = 60.0
+MAX_REQUESTS = 200
 
 
 class Step:
@@ -23,7 +23,7 @@ class Step:
 
 async def ask(address: str, port: int, path: str, step: Step) -> str:
     """The first word of the answer's last line."""
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         reader, writer = await asyncio.open_connection(address, port)
         step.name = f"answer to {writer.get_extra_info('sockname')[:2]}"
         try:
@@ -60,7 +60,7 @@ async def main(pause: float, path: str, targets: list[tuple[str, int]]) -> None:
         due = max(due + pause, loop.time() - 1)
         await asyncio.sleep(max(0, due - loop.time()))
         # A machine that cannot keep up is not to be buried.
-        while len(under_way) >= MOST:
+        while len(under_way) >= MAX_REQUESTS:
             await asyncio.wait(under_way, return_when=asyncio.FIRST_COMPLETED)
         task = asyncio.create_task(one(target))
         under_way.add(task)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from flota.v1.local_pb2 import ListLocalTasksRequest
-from tests.cluster.swarm import PATIENCE, Swarm
+from tests.cluster.swarm import TIMEOUT, Swarm
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
@@ -69,7 +69,7 @@ def test_workers_carry_on(make_lab, flags, monkeypatch):
     with Swarm(lab) as swarm:
 
         def task_on(node):
-            tasks = swarm.agent(node.name).ListTasks(ListLocalTasksRequest(), timeout=PATIENCE).tasks
+            tasks = swarm.agent(node.name).ListTasks(ListLocalTasksRequest(), timeout=TIMEOUT).tasks
             return max(tasks, key=lambda task: task.meta.created_at.ToNanoseconds())
 
         def until_served_by(*names):

@@ -139,8 +139,8 @@ def test_a_leader_that_dies_is_reported_once_and_no_run_is_doubled(make_lab):
 
         runs = history(swarm, "tick", "m2")
         assert {run.state for run in runs} == {JobRun.STATE_SUCCEEDED}
-        instants = [run.planned_at.seconds for run in runs]
-        assert instants == list(range(instants[0], instants[-1] + 1, 10))
+        scheduled_times = [run.planned_at.seconds for run in runs]
+        assert scheduled_times == list(range(scheduled_times[0], scheduled_times[-1] + 1, 10))
         said = m2.flota("service", "logs", "--raw", "tick").split()
         assert len(runs) <= len(said) == len(set(said))
         for command in (("notify", "ls"), ("audit",), ("secret", "inspect", "notify-hook")):

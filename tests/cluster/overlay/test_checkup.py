@@ -11,7 +11,7 @@ from flota.v1.checks_pb2 import CheckedWay, NetworkReport
 from tests.cluster.overlay.machines import Machines, run
 
 # Both ways at once: most of the time answers are waited for that do not come.
-LOOK = """
+CHECK = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from flota.overlay.diagnostics.checkup import look
@@ -29,10 +29,10 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     machines.close()
 
 
-def looked(machines: Machines) -> list[CheckedWay]:
+def polled(machines: Machines) -> list[CheckedWay]:
     """The ways from the first machine to the second, by IPv4 and IPv6."""
     a, b = machines.nodes
-    text = a.sh(f"{sys.executable} -c '{LOOK}' {b.address} {b.ipv6_address}")
+    text = a.sh(f"{sys.executable} -c '{CHECK}' {b.address} {b.ipv6_address}")
     ways = text_format.Parse(text, NetworkReport()).ways
     assert [way.address for way in ways] == [b.address, b.ipv6_address]
     return list(ways)
@@ -40,20 +40,20 @@ def looked(machines: Machines) -> list[CheckedWay]:
 
 def test_ways_by_both_ip_versions(machines: Machines) -> None:
     b = machines.nodes[1]
-    for way in looked(machines):
+    for way in polled(machines):
         assert way.round_trip_seconds > 0
         assert (way.mtu, way.passes, list(way.rejected_ports), way.error) == (1500, 1500, [], ""), way.address
 
     # A part of the way takes less, and says nothing: larger packets are lost there.
     run("ip", "-n", machines.wire, "link", "set", "u2", "mtu", "1400")
-    assert [(way.mtu, way.passes) for way in looked(machines)] == [(1500, 1400)] * 2
+    assert [(way.mtu, way.passes) for way in polled(machines)] == [(1500, 1400)] * 2
     run("ip", "-n", machines.wire, "link", "set", "u2", "mtu", "1500")
 
     b.sh(
         "nft 'add table inet wall; add chain inet wall in { type filter hook input priority 0; }; "
         "add rule inet wall in udp dport 4789 reject with icmpx admin-prohibited'"
     )
-    assert [list(way.rejected_ports) for way in looked(machines)] == [[4789]] * 2
+    assert [list(way.rejected_ports) for way in polled(machines)] == [[4789]] * 2
 
     b.sh("ip link set eth0 down")
-    assert [way.round_trip_seconds for way in looked(machines)] == [0, 0]
+    assert [way.round_trip_seconds for way in polled(machines)] == [0, 0]

@@ -51,8 +51,8 @@ def test_addresses_are_held_for_a_while_and_announced(node: tuple[str, str]) -> 
         run("ip", "-n", neighbour, "neighbour", "replace", ip, "lladdr", WRONG, "dev", "eth0", "nud", "stale")
     wanted = [f"{V4}/24", f"{V6}/64"]
     # Soon they are gone again.
-    look = "subprocess.check_output(['ip', 'address', 'show', 'dev', 'eth0'], text=True)"
-    places, _, there = do(holder, f"kernel.hold([*{wanted}, '192.168.1.1/24']), '|', {look}").partition("|")
+    poll = "subprocess.check_output(['ip', 'address', 'show', 'dev', 'eth0'], text=True)"
+    places, _, there = do(holder, f"kernel.hold([*{wanted}, '192.168.1.1/24']), '|', {poll}").partition("|")
     assert str(dict.fromkeys(wanted, "eth0")) in places
     assert f"{V4}/32" in there
     assert f"{V6}/128" in there
@@ -69,4 +69,4 @@ def test_addresses_are_held_for_a_while_and_announced(node: tuple[str, str]) -> 
 
     wait_until(announced, "the neighbour knows who has the addresses now")
     wait_until(lambda: not has(holder), "the kernel takes away what nobody renews")
-    assert V4 not in do(holder, f"kernel.hold({wanted}), kernel.hold([]), {look}").partition("}, {}, ")[2]
+    assert V4 not in do(holder, f"kernel.hold({wanted}), kernel.hold([]), {poll}").partition("}, {}, ")[2]

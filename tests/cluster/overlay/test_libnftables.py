@@ -49,7 +49,7 @@ def test_a_copy_that_is_idle_is_used_again(monkeypatch: pytest.MonkeyPatch) -> N
     while libnftables._closing:
         pass
     assert {id(first), id(second)} <= set(map(id, libnftables._idle))
-    assert len(libnftables._idle) <= nf_tables.MOST_CLOSING
+    assert len(libnftables._idle) <= nf_tables.MAX_CLOSING
 
 
 def test_nobody_waits_for_the_kernel_to_let_go_of_what_was_replaced(tmp_path: Path) -> None:
@@ -57,7 +57,7 @@ def test_nobody_waits_for_the_kernel_to_let_go_of_what_was_replaced(tmp_path: Pa
     with namespaces.created(tmp_path / "ns", home):
         libnftables.load("table ip t { chain c { }; }")
         # As long as those who close them have something else to do, no socket is closed.
-        for _ in range(nf_tables.MOST_CLOSING):
+        for _ in range(nf_tables.MAX_CLOSING):
             nf_tables.closer("libnftables").submit(freed.wait, 60)
         libnftables.load("add rule ip t c accept; flush chain ip t c")
         assert "chain c" in libnftables.load("list ruleset")

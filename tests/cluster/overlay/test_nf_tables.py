@@ -47,12 +47,12 @@ CROWDED = """
 import os, threading
 nf_tables.commit(balance_rules.new_table(6))
 freed = threading.Event()
-for _ in range(nf_tables.MOST_CLOSING):
+for _ in range(nf_tables.MAX_CLOSING):
     nf_tables.closer("nf_tables").submit(freed.wait, 60)
 before = len(os.listdir("/proc/self/fd"))
-for _ in range(2 * nf_tables.MOST_WAITING):
+for _ in range(2 * nf_tables.MAX_WAITING):
     nf_tables.commit([nft_messages.flush_chain(6, "output")])
-print(len(os.listdir("/proc/self/fd")) - before <= nf_tables.MOST_WAITING)
+print(len(os.listdir("/proc/self/fd")) - before <= nf_tables.MAX_WAITING)
 freed.set()
 """
 

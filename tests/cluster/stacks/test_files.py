@@ -22,7 +22,7 @@ _ELSEWHERE = (
 )
 
 
-def stand_in(service: Any) -> Any:
+def replacement_task(service: Any) -> Any:
     """What goes over a service, so that it runs anywhere."""
     deploy = service.get("deploy", {})
     job = deploy.get("mode") in JOBS
@@ -38,7 +38,7 @@ def stand_in(service: Any) -> Any:
 
 def override(case: Case) -> str:
     """A file that goes over a case's: the tags are not data, so they are written in by hand."""
-    services = {name: stand_in(service) for name, service in case.load().tree["services"].items()}
+    services = {name: replacement_task(service) for name, service in case.load().tree["services"].items()}
     text = any_to_yaml({"services": services})
     for tag in ("!reset null", "!override"):
         text = text.replace(f'"{tag}', tag).replace(f"'{tag}", tag)

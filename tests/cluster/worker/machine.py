@@ -38,7 +38,7 @@ CGROUPS = Path("/sys/fs/cgroup")
 ROOT = Path(__file__).parents[3]
 T = TypeVar("T")
 RUNNING = TaskState.TASK_STATE_RUNNING
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 def run(*command: str, check: bool = True) -> str:
@@ -83,13 +83,13 @@ class Machine:
             + ("" if run_on_disk else f"mount -t tmpfs tmpfs {self.run_directory} && ")
             + "echo ready && exec sleep infinity"
         )
-        self._keeper = subprocess.Popen(
+        self._watchdog = subprocess.Popen(
             ["unshare", "--mount", "--net", "--uts", "sh", "-c", script], stdout=subprocess.PIPE, text=True
         )
-        assert self._keeper.stdout is not None
-        assert self._keeper.stdout.readline() == "ready\n"
+        assert self._watchdog.stdout is not None
+        assert self._watchdog.stdout.readline() == "ready\n"
         try:
-            pid = str(self._keeper.pid)
+            pid = str(self._watchdog.pid)
             run("ip", "link", "add", self.name, "type", "veth", "peer", "name", "eth0", "netns", pid)
             run("ip", "addr", "add", f"{self.gateway}/30", "dev", self.name)
             run("ip", "link", "set", self.name, "up")
@@ -101,7 +101,7 @@ class Machine:
 
     def entering(self, *command: str) -> list[str]:
         """The command on this machine."""
-        return ["nsenter", f"--target={self._keeper.pid}", "--mount", "--net", "--uts", "--", *command]
+        return ["nsenter", f"--target={self._watchdog.pid}", "--mount", "--net", "--uts", "--", *command]
 
     @property
     def socket(self) -> Path:
@@ -131,7 +131,7 @@ class Machine:
 
     async def launch(self, module: str, stderr: int, env: dict[str, str]) -> Program | asyncio.subprocess.Process:
         """Start a program on this machine, with pipes to its standard input and output."""
-        return await start(module, stderr=stderr, inside=self._keeper.pid, piped=True, env=env)
+        return await start(module, stderr=stderr, inside=self._watchdog.pid, piped=True, env=env)
 
     async def tell(self, config: WorkerConfig) -> str:
         """Write one more line to it; what it says to that."""
@@ -139,7 +139,7 @@ class Machine:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(json_format.MessageToJson(config, indent=None).encode() + b"\n")
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             return (await self._process.stdout.readline()).decode().strip()
 
     async def kill(self) -> None:
@@ -153,7 +153,7 @@ class Machine:
         assert self._process is not None
         assert self._process.stdin is not None
         self._process.stdin.close()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             return await self._process.wait()
 
     @asynccontextmanager
@@ -167,7 +167,7 @@ class Machine:
     @property
     def pid(self) -> int:
         """A process on this machine."""
-        return self._keeper.pid
+        return self._watchdog.pid
 
     @property
     def worker(self) -> int:
@@ -201,14 +201,14 @@ class Machine:
     def close(self) -> None:
         """Take everything away, also what a dead worker left."""
         self._end_processes()
-        self._keeper.kill()
-        self._keeper.wait()
-        assert self._keeper.stdout is not None
-        self._keeper.stdout.close()
+        self._watchdog.kill()
+        self._watchdog.wait()
+        assert self._watchdog.stdout is not None
+        self._watchdog.stdout.close()
         run("ip", "link", "del", self.name, check=False)
 
     def _end_processes(self) -> None:
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT
         # Monitors first: whoever has no power sees no other's end.
         groups = sorted(self.groups(), key=lambda group: group.name != "monitors")
         while any(pids := [pid for group in groups for pid in _processes(group)]):
@@ -305,7 +305,7 @@ def seconds(value: float) -> Duration:
     return made
 
 
-async def eventually(condition: Callable[[], T], seconds: float = PATIENCE) -> T:
+async def eventually(condition: Callable[[], T], seconds: float = TIMEOUT) -> T:
     """Ask until yes: for what other processes do in their own time."""
     async with asyncio.timeout(seconds):
         while True:

@@ -12,7 +12,7 @@ from flota.v1.local_pb2 import ListImagesRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TaskState
 from tests.cluster.images.registry import Registry
-from tests.cluster.worker.machine import PATIENCE, Cluster, alive, eventually, run, seconds
+from tests.cluster.worker.machine import TIMEOUT, Cluster, alive, eventually, run, seconds
 from tests.unit.images.making import MadeImage, directory, entry, link, tar
 
 READY, RUNNING, COMPLETE = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
@@ -38,7 +38,7 @@ async def names_of(cluster: Cluster) -> set[str]:
 
 
 async def until_images_are(cluster: Cluster, *names: str) -> None:
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while await names_of(cluster) != set(names):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
@@ -104,7 +104,7 @@ async def test_a_task_s_image_takes_the_place_of_what_no_task_needs(cluster: Clu
     await cluster.boot(**settings)
     second = pulling(cluster, registry, "second", "shop/second:1", "sh", "-c", "exit 0")
     await cluster.swarm.create(second)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while "no space is left for images on this node" not in cluster.status(second).error:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     assert await names_of(cluster) == {"busybox:latest", "first:1"}, "a task needs it"

@@ -27,7 +27,7 @@ from flota.v1.tasks_pb2 import (
 )
 from flota.v1.tasks_pb2_grpc import TasksStub
 from flota.v1.types_pb2 import ResourceRequirements, TaskState
-from tests.cluster.worker.machine import PATIENCE, Cluster, Machine, alive, eventually, seconds
+from tests.cluster.worker.machine import TIMEOUT, Cluster, Machine, alive, eventually, seconds
 from tests.unit.dispatcher.swarm import MANAGER, WORKER, Swarm
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -70,7 +70,7 @@ class Talk:
 
     async def until(self, condition: Callable[[Said], object]) -> Said:
         """Listen until it has said so much."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not condition(self.said):
                 answer = await self.call.read()
                 if answer is grpc.aio.EOF:
@@ -225,7 +225,7 @@ async def test_who_goes_ends_the_command_and_who_detaches_does_not(one: tuple[Cl
     async with person.exec(start) as talk:
         left = (await talk.until(lambda said: said.pid and said.out)).pid
         await talk.say(ExecRequest(detach=True))
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while (answer := await talk.call.read()) is not grpc.aio.EOF:
                 talk.said.take(answer)
         assert talk.said.exit is None
@@ -334,7 +334,7 @@ async def test_stats(one: tuple[Cluster, Task]) -> None:
         request.interval.FromMilliseconds(100)
         call = stub.Stats(request)
         rounds: list[Any] = []
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             async for answer in call:
                 assert not answer.warnings
                 assert [figures.task_id for figures in answer.tasks] == [task.id]

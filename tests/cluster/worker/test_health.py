@@ -8,7 +8,7 @@ from pathlib import Path
 from flota.v1.local_pb2 import ImportImageRequest, ListLocalTasksRequest, LocalContainer
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import ContainerHealth, HealthConfig, Mount, TaskState
-from tests.cluster.worker.machine import PATIENCE, Cluster, alive, eventually, seconds
+from tests.cluster.worker.machine import TIMEOUT, Cluster, alive, eventually, seconds
 
 STARTING, RUNNING, FAILED = TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_FAILED
 
@@ -51,7 +51,7 @@ async def test_the_images_check_alone_decides_when_a_task_runs_and_that_it_fails
     assert not (await shown(cluster, unchecked)).HasField("health"), "--no-healthcheck turns the image's off"
     pid = (await cluster.until(task, STARTING)).container.pid
     assert alive(pid)
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         health = ContainerHealth()
         while len(health.log) < 5:
             await asyncio.sleep(0.02)

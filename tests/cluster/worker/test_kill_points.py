@@ -94,10 +94,10 @@ async def scene(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple
             try:
                 # The network is to stay, and once through it all is for whatever else stays for the next ones.
                 await made.boot()
-                keeper = made.task("keeper", "sleep", "100000")
-                keeper.networks.append(NetworkAttachment(network_id="n1".ljust(25, "0"), addresses=["10.77.0.9/24"]))
-                await swarm.create(keeper)
-                await made.until(keeper, RUNNING)
+                watchdog = made.task("keeper", "sleep", "100000")
+                watchdog.networks.append(NetworkAttachment(network_id="n1".ljust(25, "0"), addresses=["10.77.0.9/24"]))
+                await swarm.create(watchdog)
+                await made.until(watchdog, RUNNING)
                 await through(made, task_with_everything(made))
                 before = left(made)
                 await machine.kill()

@@ -14,7 +14,7 @@ from flota.v1.logs_pb2_grpc import LogsStub
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import Driver, TaskState
 from flota.worker.logs.files import LogFile
-from tests.cluster.worker.machine import PATIENCE, Cluster, eventually, seconds
+from tests.cluster.worker.machine import TIMEOUT, Cluster, eventually, seconds
 from tests.unit.dispatcher.swarm import MANAGER
 
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
@@ -47,7 +47,7 @@ class Person:
             request.options.tail = tail
         found: list[tuple[int, str]] = []
         async with node_channel(self._swarm.identity("m9", MANAGER), self._swarm.address) as channel:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 async for message in LogsStub(channel).SubscribeLogs(request):
                     assert not message.warnings
                     found += [(line.stream, line.data.decode()) for line in message.messages]
@@ -155,7 +155,7 @@ async def test_full_files_are_kept_and_a_kill_of_the_worker_loses_nothing(booted
     expected = [f"line {n}\n" for n in range(800)]
     assert [text for _, text in await following] == expected[:400]
     lines: list[str] = []
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while len(lines) < 800:
             lines = [text for _, text in await Person(booted).logs(task)]
     assert lines == expected

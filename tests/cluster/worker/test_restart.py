@@ -55,7 +55,7 @@ async def test_containers_outlive_a_killed_worker(cluster: Cluster) -> None:
     assert (await cluster.until(stays, SHUTDOWN)).container.exit_code == 4
 
 
-async def test_health_is_looked_after_by_the_next_worker(cluster: Cluster) -> None:
+async def test_health_is_monitored_by_the_next_worker(cluster: Cluster) -> None:
     await cluster.boot()
     sick = cluster.machine.directory / "sick"
     sick.mkdir()

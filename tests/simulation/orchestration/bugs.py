@@ -86,7 +86,7 @@ BUDGETS: dict[str, Callable[[], list[Replacement]]] = {
 }
 
 
-# … and those that only silent nodes show (promises.py).
+# … and those that only unreachable nodes show (promises.py).
 WEATHER: dict[str, Callable[[], list[Replacement]]] = {
     "StopsWhatIsSilent": lambda: [(replacing, "set_aside", lambda *_: None)],
     "ForgetsLostAfter": lambda: [(replacing, "lost_after", lambda *_: 0.0)],

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from tests.simulation.orchestration.weather import Weather
 
 # Seconds that a worker waits for an answer, and at most between two attempts to open a session.
-_PATIENCE, _RETRY = 1.0, 2.0
+_TIMEOUT, _RETRY = 1.0, 2.0
 
 
 @dataclass
@@ -161,7 +161,7 @@ class Machine:
     def has_daemon(self) -> bool:
         return self._daemon is not None
 
-    def longest_silence(self, since: float) -> float:
+    def longest_idle_time(self, since: float) -> float:
         return max([self.silence, *(seconds for end, seconds in self.gaps if end >= since)])
 
     # What happens to it.
@@ -184,7 +184,7 @@ class Machine:
         if in_order and self._session is not None and self.sends and self.receives and not self.stalled:
             term, session_id = self._session
             with suppress(FlotaError, TimeoutError):
-                async with asyncio.timeout(_PATIENCE):
+                async with asyncio.timeout(_TIMEOUT):
                     await term.announce_restart(self.id, session_id)
                     self.announced_at = self.world.clock.now()
         daemon, self._daemon = self._daemon, None
@@ -278,7 +278,7 @@ class Machine:
     async def _heartbeats(self, term: Term, session_id: str) -> None:
         while True:
             await self.until(lambda: not self.stalled)
-            async with asyncio.timeout(_PATIENCE):
+            async with asyncio.timeout(_TIMEOUT):
                 await self._send()
                 period = term.heartbeat(self.id, session_id)
                 self._hear()

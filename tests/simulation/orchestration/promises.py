@@ -1,11 +1,11 @@
-"""What users are promised about silent nodes (docs/failures.md), judged by what the machines do.
+"""What users are promised about unreachable nodes (docs/failures.md), judged by what the machines do.
 
 1. A healthy program is stopped only because a user asked for it, or because another one serves in its place.
 2. On one machine a successor starts only after its predecessor has ended.
 3. Elsewhere it starts beside it only after the service's `lost-after` of silence; a job that is known to have
    succeeded does not start again.
 4. Nothing is replaced for minutes while a daemon is away that said so.
-5. Traffic avoids a silent node within seconds, but not one whose daemon said that it stops.
+5. Traffic avoids an unreachable node within seconds, but not one whose daemon said that it stops.
 6. No decision waits for an event that never comes.
 
 To add one: a method `check_…` is called after every transaction, `watch_…` twice a second; `started` and `stopped`
@@ -56,7 +56,7 @@ class Promises:
         # When each node was last seen under a drain that began while it was not READY, and the drains in force.
         self._given_up_at: dict[str, float] = {}
         self._confirms_death: dict[str, bool] = {}
-        # What the orchestrator had to write at the last look, as ids and versions.
+        # What the orchestrator had to write at the last poll, as ids and versions.
         self._due: set[tuple[str, int]] = set()
         self._decided_at = -math.inf
         self._update_rules = UpdateRules(world)
@@ -74,7 +74,7 @@ class Promises:
             for watch in self._watches:
                 watch()
             if self._broken:
-                raise BrokenRule(f"{self._broken[0]}\n{self._world.picture()}")
+                raise BrokenRule(f"{self._broken[0]}\n{self._world.snapshot()}")
 
     def _break(self, what: str, task: Task) -> None:
         """Noted and raised later: a worker would take the error for a fault of its container."""
@@ -87,7 +87,7 @@ class Promises:
         task = program.task
         service = self._world.store.services.get(task.service_id)
         others = self._in_slot[task.service_id, place_of(task), task.job_iteration.index]
-        # A node without managers restarts what crashed, and cannot know of a stand-in.
+        # A node without managers restarts what crashed, and cannot know of a replacement task.
         is_restart = any(other.task.id == task.id for other in others)
         for other in others if service is not None and not is_restart else ():
             if other.ended is None or other.succeeded:
@@ -106,9 +106,9 @@ class Promises:
             or self._given_up_at.get(old.machine.id, -math.inf) >= old.task.meta.created_at.seconds
         ):
             return
-        elif old.machine.longest_silence(old.started) < lost_after(service) - 0.5:
+        elif old.machine.longest_idle_time(old.started) < lost_after(service) - 0.5:
             self._break("a stand-in starts before lost-after", new.task)
-        elif _is_announced(old.machine) and old.machine.longest_silence(old.started) <= old.machine.silence:
+        elif _is_announced(old.machine) and old.machine.longest_idle_time(old.started) <= old.machine.silence:
             self._break("a task is replaced while its daemon restarts", new.task)
 
     def stopped(self, program: Program) -> None:
@@ -154,7 +154,7 @@ class Promises:
             tasks = self._world.store.tasks.by("node", node.id)
             tasks = [task for task in tasks if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= _RUNNING]
             rules._check_reservations(node, tasks)
-            rules._check_most(node, tasks)
+            rules._check_maximum(node, tasks)
         rules._check_addresses()
 
     def check_updates(self) -> None:
@@ -188,15 +188,15 @@ class Promises:
         if world.leader_since is None or now - world.leader_since < _GRACE or now < world.patient_until:
             return
         informed = [one for one in world.machines if one.connected and one.receives and one.silence < 1.2]
-        informed = [one for one in informed if not one.stalled and one.longest_silence(now - 1.5) < 2.0]
+        informed = [one for one in informed if not one.stalled and one.longest_idle_time(now - 1.5) < 2.0]
         recovers = any(end > now - _GRACE for one in world.machines for end, _ in one.gaps[-1:])
         for machine in world.machines:
             if machine.silence <= _AVOIDED_WITHIN:
                 continue
             for task in world.store.tasks.by("node", machine.id):
                 if not _is_announced(machine):
-                    silent = machine.announced_at < machine.heard_at and not recovers
-                    if silent and any(task.id in one.balanced for one in informed):
+                    unreachable = machine.announced_at < machine.heard_at and not recovers
+                    if unreachable and any(task.id in one.balanced for one in informed):
                         self._break("traffic goes to a silent node", task)
                 elif _serves(task) and any(task.id not in one.balanced for one in informed):
                     self._break("traffic avoids a node whose daemon restarts", task)
@@ -213,10 +213,10 @@ def lost_after(service: Service) -> float:
 
 
 def _is_late_original(service: Service, new: Program, old: Program) -> bool:
-    """Whether `old` is the stand-in of `new`, which its silent node was still preparing."""
+    """Whether `old` is the replacement task of `new`, which its unreachable node was still preparing."""
     made = new.task.meta.created_at.ToNanoseconds()
     is_older = made < old.task.meta.created_at.ToNanoseconds()
-    return is_older and new.machine.longest_silence(made / 1e9) >= lost_after(service) - 0.5
+    return is_older and new.machine.longest_idle_time(made / 1e9) >= lost_after(service) - 0.5
 
 
 def _moves_with_volume(program: Program) -> bool:

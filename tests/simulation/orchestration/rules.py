@@ -43,7 +43,7 @@ class Rules:
     def __init__(self, world: World) -> None:
         self._world = world
         self._update_rules = UpdateRules(world)
-        self.most_running: Counter[str] = Counter()
+        self.max_running: Counter[str] = Counter()
         # Rules that tasks break for the moment, and since when.
         self._breaking: dict[tuple[str, str], float] = {}
 
@@ -60,13 +60,13 @@ class Rules:
                 self._check_place(node, task)
                 self._check_visitors(task)
             self._check_reservations(node, tasks)
-            self._check_most(node, tasks)
+            self._check_maximum(node, tasks)
         self._check_addresses()
         for what in self._update_rules.broken():
             raise self._broken(what)
 
     def _broken(self, what: str) -> BrokenRule:
-        return BrokenRule(f"at {self._world.clock.now():.3f}: {what}\n{self._world.picture()}")
+        return BrokenRule(f"at {self._world.clock.now():.3f}: {what}\n{self._world.snapshot()}")
 
     def _check_running(self) -> None:
         containers: Counter[tuple[str, int | str]] = Counter()
@@ -84,7 +84,7 @@ class Rules:
                     raise self._broken(f"two running in slot {slot[1]}")
         for service_id in {service_id for service_id, _ in containers}:
             running = sum(count for (owner, _), count in containers.items() if owner == service_id)
-            self.most_running[service_id] = max(self.most_running[service_id], running)
+            self.max_running[service_id] = max(self.max_running[service_id], running)
 
     def _takes_over(self, task: Task) -> bool:
         """Whether it runs beside the one it takes the place of: that is what a move is."""
@@ -145,7 +145,7 @@ class Rules:
         if any(count > 1 for count in ports.values()):
             raise self._broken(f"a host port is used twice on {node.id}")
 
-    def _check_most(self, node: Node, tasks: list[Task]) -> None:
+    def _check_maximum(self, node: Node, tasks: list[Task]) -> None:
         wanted = Counter(task.service_id for task in tasks if task.desired_state <= TaskState.TASK_STATE_COMPLETE)
         for task in tasks:
             most = task.spec.placement.max_replicas

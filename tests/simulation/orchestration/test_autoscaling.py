@@ -6,6 +6,7 @@ import math
 from random import Random
 
 import pytest
+from tests.simulation.orchestration.test_silence import story
 
 from flota.manager.clock import timestamp
 from flota.manager.controllers import autoscaling
@@ -13,7 +14,6 @@ from flota.manager.operations import services
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task
 from tests.simulation.orchestration.releases import Releases
-from tests.simulation.orchestration.test_silence import story
 from tests.simulation.orchestration.weather import Weather
 
 REQUESTS = {"replicas_min": "2", "replicas_max": "30", "target_requests": "50"}
@@ -99,7 +99,7 @@ async def test_cpu_counts_by_slot_and_without_samples_nothing_changes(world: Wea
 
 @pytest.mark.parametrize("days", [1, pytest.param(14, marks=pytest.mark.soak)])
 def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> None:
-    random, service, wishes = Random(days), Service(), autoscaling.Wishes()
+    random, service, recommendations = Random(days), Service(), autoscaling.Recommendations()
     target = service.spec.autoscale
     target.min_replicas, target.max_replicas, target.target_requests = 2, 200, 100
     short_since, longest_short, used, needed, burst_until = None, 0.0, 0, 0.0, 0.0
@@ -107,8 +107,8 @@ def test_days_of_load_need_few_changes_and_are_never_short_for_long(days) -> Non
         burst_until = now + random.uniform(30, 600) if random.random() < 1 / 10_000 else burst_until
         mean = (1100 - 900 * math.cos(2 * math.pi * now / 86400)) * (5 if now < burst_until else 1)
         load = autoscaling.Load(random.gauss(mean, math.sqrt(mean / 2)), False, lambda _: None)
-        wishes.add(autoscaling.wish(service, (), load, now), autoscaling.DOWN_AFTER)
-        if decided := autoscaling.decide(service, (), wishes, now):
+        recommendations.add(autoscaling.recommendation(service, (), load, now), autoscaling.DOWN_AFTER)
+        if decided := autoscaling.decide(service, (), recommendations, now):
             service.scale.replicas = decided[0]
             service.scale.changes.add(at=timestamp(now), replicas=decided[0])
         is_short = mean > 1.2 * 100 * replicas_of(service)
@@ -178,15 +178,15 @@ async def test_time_in_which_the_leader_stalled_is_no_time_of_low_load(world: We
         pytest.param(50, 1.0, {"unready": True}, (1, 4), id="unready tasks"),
     ],
 )
-def test_what_four_replicas_wish_for(requests, cpus, state, wanted) -> None:
+def test_what_four_replicas_recommend(requests, cpus, state, wanted) -> None:
     service = Service(scale={"replicas": 4})
     service.spec.task.resources.reservations.nano_cpus = 10**9
     target = service.spec.autoscale
     target.max_replicas, target.target_requests, target.target_cpu = 30, 50, 50
     runs = "TASK_STATE_RUNNING"
     tasks = [Task(slot=slot, desired_state=runs, status={"state": runs, **state}) for slot in range(1, 5)]
-    wish = autoscaling.wish(service, tasks, autoscaling.Load(requests, False, lambda _: cpus), 1000)
-    assert (wish.least, wish.most) == wanted
+    recommendation = autoscaling.recommendation(service, tasks, autoscaling.Load(requests, False, lambda _: cpus), 1000)
+    assert (recommendation.least, recommendation.most) == wanted
 
 
 @story(3)

@@ -45,19 +45,19 @@ class Budget:
         with self.world.store.watch() as changes:
             async for _ in changes:
                 changes.drain()
-                self.look()
+                self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         for service_id, fewest in (
             (self.start_first, REPLICAS),
             (self.stop_first, REPLICAS - self.world.store.services.get(self.stop_first).spec.update.parallelism),
         ):
             tasks = [task for task in self.world.tasks(service_id) if task.status.state == RUNNING]
             slots = {task.slot for task in tasks}
-            assert len(slots) >= fewest, f"{len(slots)} of {fewest}\n{self.world.picture()}"
+            assert len(slots) >= fewest, f"{len(slots)} of {fewest}\n{self.world.snapshot()}"
             assert slots <= set(range(1, REPLICAS + 1))
             wanted = [task.slot for task in tasks if task.desired_state == RUNNING]
-            assert all(wanted.count(slot) <= 2 for slot in slots), self.world.picture()
+            assert all(wanted.count(slot) <= 2 for slot in slots), self.world.snapshot()
 
     def at_rest(self) -> bool:
         done = True

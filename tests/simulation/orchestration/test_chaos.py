@@ -240,7 +240,7 @@ async def storm(seed: int) -> None:
         # Never more containers than slots, but for start-first.
         for service in world.store.services:
             if service.spec.HasField("replicated") and service.spec.update.order == UpdateConfig.ORDER_STOP_FIRST:
-                assert world.rules.most_running[service.id] <= 10
+                assert world.rules.max_running[service.id] <= 10
 
 
 @pytest.mark.parametrize("seed", seeds(ALWAYS))

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from flota.manager.controllers.notifications.conditions import look
+from flota.manager.controllers.notifications.conditions import poll
 from flota.manager.operations import git_sync, notifiers
 from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
@@ -158,7 +158,7 @@ async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limi
         world.servers.asked, world.servers.image = 0, ResourceExhausted("too many requests")
         await asyncio.sleep(3000)
         assert world.servers.asked == 3
-        texts = [one.text for one in (await look(world.store, world.clock.now(), ["deploy"])).values()]
+        texts = [one.text for one in (await poll(world.store, world.clock.now(), ["deploy"])).values()]
         assert sorted(texts) == [f"service {name} cannot follow its image: too many requests" for name in "abc"]
 
 

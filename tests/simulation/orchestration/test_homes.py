@@ -5,6 +5,7 @@ import math
 from collections import defaultdict
 
 import pytest
+from tests.simulation.orchestration.test_silence import away, story
 
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.orchestrator.lost_nodes import replacing
@@ -14,7 +15,6 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.test_silence import away, story
 from tests.simulation.orchestration.test_weather import Storm, is_calm
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
@@ -93,7 +93,7 @@ async def weather(seed: int) -> None:
         drain = storm.drain
 
         async def drain_on_odd_seeds(machine) -> None:
-            # A drain of a silent node says that it is dead: these seeds have no share.
+            # A drain of an unreachable node says that it is dead: these seeds have no share.
             if seed % 2:
                 await drain(machine)
 
@@ -115,7 +115,7 @@ async def weather(seed: int) -> None:
                 break
             await storm.resume_updates()
         check_data(world)
-        assert is_calm(world), world.picture()
+        assert is_calm(world), world.snapshot()
         assert {home.epoch for home in world.store.volume_homes} == {1}
 
 
@@ -204,10 +204,10 @@ async def test_a_swarm_of_an_earlier_release_starts_empty_only_when_the_home_is_
     }
     await first.lose_power()
     await asyncio.sleep(30)
-    [stand_in] = machines(world, one)
+    [replacement_task] = machines(world, one)
     first.boot()
     await update(world, one)
-    assert machines(world, one) == [stand_in]
+    assert machines(world, one) == [replacement_task]
 
 
 @story(3)

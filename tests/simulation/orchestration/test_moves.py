@@ -303,8 +303,8 @@ async def weather(seed: int) -> None:
             await world.set_availability(machine.id, DRAIN if machine is world.machines[0] else ACTIVE)
         await asyncio.sleep(200)
         running = [machine for service in services for machine in machines(world, service)]
-        assert len(running) == 5, world.picture()
-        assert world.machines[0] not in running, world.picture()
+        assert len(running) == 5, world.snapshot()
+        assert world.machines[0] not in running, world.snapshot()
 
 
 @pytest.mark.parametrize("seed", seeds(2))

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from tests.simulation.orchestration.test_silence import story
 
 from flota.manager.control.services import update_as_requested
 from flota.manager.controllers.notifications.conditions import short_services
@@ -16,7 +17,6 @@ from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.test_homes import set_swarm
 from tests.simulation.orchestration.test_releases import COMPLETED, PAUSED, ROLLED_BACK, UPDATING, running
-from tests.simulation.orchestration.test_silence import story
 from tests.simulation.orchestration.weather import Weather
 
 

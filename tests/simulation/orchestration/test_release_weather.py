@@ -4,10 +4,10 @@ import asyncio
 from random import Random
 
 import pytest
+from tests.simulation.orchestration.test_silence import away, story
 
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.test_releases import COMPLETED, ROLLED_BACK, running
-from tests.simulation.orchestration.test_silence import away, story
 from tests.simulation.orchestration.weather import Weather
 
 
@@ -25,17 +25,17 @@ async def test_a_gated_update_ends(world: Weather, seed) -> None:
         if random.random() < 0.3:
             web.change_leader()
         await asyncio.sleep(90)
-        assert web.service.update_status.state in (COMPLETED, ROLLED_BACK), f"{web.service}\n{world.picture()}"
+        assert web.service.update_status.state in (COMPLETED, ROLLED_BACK), f"{web.service}\n{world.snapshot()}"
         assert (web.replicas().total(), web.canaries()) == (2, [])
 
 
 @story(2)
-async def test_a_canary_starts_on_an_unsteady_node_if_no_other_takes_it(world: Weather) -> None:
-    steady, unsteady = world.machines
+async def test_a_canary_starts_on_a_flapping_node_if_no_other_takes_it(world: Weather) -> None:
+    steady, flapping = world.machines
     for _ in range(2):
-        await away(6, unsteady)
+        await away(6, flapping)
     web = await running(world, 2, canary="50%:15s")
     await world.set_availability(steady.id, NodeAvailability.NODE_AVAILABILITY_PAUSE)
     await web.update(env_add=["N=1"])
     await asyncio.sleep(10)
-    assert [one.machine for one in web.canaries()] == [unsteady]
+    assert [one.machine for one in web.canaries()] == [flapping]

@@ -3,18 +3,18 @@
 import asyncio
 
 import pytest
+from tests.simulation.orchestration.test_silence import another, away, seconds_to_replacement_task, story
 
-from flota.manager.availability import is_unsteady
+from flota.manager.availability import is_flapping
 from flota.manager.control.tasks import shown_with_node
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, UpdateConfig, UpdateStatus
-from tests.simulation.orchestration.test_silence import another, away, seconds_to_stand_in, story
 from tests.simulation.orchestration.weather import Weather
 
 _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE_AVAILABILITY_DRAIN
 
 
 @story(3)
-async def test_no_original_is_stopped_for_a_stand_in_that_a_new_leader_has_not_heard_of(world: Weather) -> None:
+async def test_no_original_is_stopped_for_a_replacement_task_that_a_new_leader_has_not_heard_of(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [original] = world.programs(service_id)
     original.machine.cut()
@@ -29,7 +29,7 @@ async def test_no_original_is_stopped_for_a_stand_in_that_a_new_leader_has_not_h
 
 
 @story(2)
-async def test_a_stand_in_that_was_lost_too_does_not_displace_the_task_with_the_data(world: Weather) -> None:
+async def test_a_replacement_task_that_was_lost_too_does_not_displace_the_task_with_the_data(world: Weather) -> None:
     service_id = await world.deploy(world.spec("db", volume=True))
     [original] = world.programs(service_id)
     original.machine.cut()
@@ -54,7 +54,7 @@ async def test_the_task_with_the_data_is_not_stopped_because_its_worker_reports_
 
 
 @story(2)
-async def test_a_task_that_a_drain_cannot_move_outlasts_the_silence_of_its_node(world: Weather) -> None:
+async def test_a_task_that_a_drain_cannot_move_outlasts_the_outage_of_its_node(world: Weather) -> None:
     spec = world.spec("web", 2)
     spec.update.order, spec.task.placement.max_replicas = UpdateConfig.ORDER_START_FIRST, 1
     service_id = await world.deploy(spec)
@@ -73,7 +73,7 @@ async def test_a_task_that_a_drain_cannot_move_outlasts_the_silence_of_its_node(
 
 
 @story(2)
-async def test_a_task_gets_a_stand_in_while_its_start_first_update_has_no_room(world: Weather) -> None:
+async def test_a_task_gets_a_replacement_task_while_its_start_first_update_has_no_room(world: Weather) -> None:
     spec = world.spec("web", 2)
     spec.update.order = UpdateConfig.ORDER_START_FIRST
     service_id = await world.deploy(spec)
@@ -82,11 +82,11 @@ async def test_a_task_gets_a_stand_in_while_its_start_first_update_has_no_room(w
     waiting = next(task for task in world.tasks(service_id) if task.on_trial)
     [old] = [program for program in world.programs(service_id) if program.task.slot == waiting.slot]
     await old.machine.lose_power()
-    assert await seconds_to_stand_in(world, service_id) < 5
+    assert await seconds_to_replacement_task(world, service_id) < 5
 
 
 @story(2)
-async def test_a_drain_stops_no_task_because_the_only_other_node_is_silent(world: Weather) -> None:
+async def test_a_drain_stops_no_task_because_the_only_other_node_is_unreachable(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     other = another(world, program.machine)
@@ -117,7 +117,7 @@ async def test_a_task_that_hears_late_that_it_is_to_stop_has_its_grace_before_it
 
 @pytest.mark.parametrize("in_order", [False, True])
 @story(2)
-async def test_only_a_drain_after_the_silence_says_that_a_node_is_dead(world: Weather, in_order) -> None:
+async def test_only_a_drain_after_the_outage_says_that_a_node_is_dead(world: Weather, in_order) -> None:
     spec = world.spec("db")
     spec.lost_after.never = True
     service_id = await world.deploy(spec)
@@ -132,7 +132,7 @@ async def test_only_a_drain_after_the_silence_says_that_a_node_is_dead(world: We
     assert "until the node is removed, or made active and drained again" in shown.status.error
     await world.set_availability(machine.id, _ACTIVE)
     await world.set_availability(machine.id, _DRAIN)
-    assert await seconds_to_stand_in(world, service_id) < 2
+    assert await seconds_to_replacement_task(world, service_id) < 2
 
 
 async def flap(world: Weather, times: int = 2):
@@ -145,51 +145,51 @@ async def flap(world: Weather, times: int = 2):
 
 @pytest.mark.parametrize("order", [UpdateConfig.ORDER_STOP_FIRST, UpdateConfig.ORDER_START_FIRST])
 @story(3)
-async def test_an_update_gives_an_unsteady_node_no_task_although_only_it_has_room(world: Weather, order) -> None:
+async def test_an_update_gives_a_flapping_node_no_task_although_only_it_has_room(world: Weather, order) -> None:
     spec = world.spec("apart", 2)
     spec.update.order, spec.task.placement.max_replicas = order, 1
     service_id = await world.deploy(spec)
-    unsteady = await flap(world)
+    flapping = await flap(world)
     await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
     await asyncio.sleep(60)
     assert world.store.services.get(service_id).update_status.state == UpdateStatus.STATE_COMPLETED
-    assert unsteady not in [program.machine for program in world.runs(service_id)]
+    assert flapping not in [program.machine for program in world.runs(service_id)]
 
 
 @story(2)
 async def test_a_drain_waits_until_the_only_other_node_is_steady(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
-    unsteady = await flap(world)
+    flapping = await flap(world)
     await world.set_availability(program.machine.id, _DRAIN)
     await asyncio.sleep(280)
     assert world.programs(service_id) == [program]
     assert any("was lost again and again" in task.status.error for task in world.tasks(service_id))
     await asyncio.sleep(40)
-    assert [one.machine for one in world.programs(service_id)] == [unsteady]
+    assert [one.machine for one in world.programs(service_id)] == [flapping]
 
 
 @story(2)
-async def test_a_drain_does_not_wait_if_the_drained_node_is_unsteady_too(world: Weather) -> None:
+async def test_a_drain_does_not_wait_if_the_drained_node_is_flapping_too(world: Weather) -> None:
     for machine in world.machines * 2:
         await away(6, machine)
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
-    assert all(is_unsteady(node, world.clock.now()) for node in world.store.nodes)
+    assert all(is_flapping(node, world.clock.now()) for node in world.store.nodes)
     await world.set_availability(program.machine.id, _DRAIN)
     await asyncio.sleep(30)
     assert [one.machine for one in world.programs(service_id)] == [another(world, program.machine)]
 
 
 @story(4)
-async def test_when_most_nodes_are_unsteady_updates_keep_the_spread_and_drains_go_on(world: Weather) -> None:
+async def test_when_most_nodes_are_flapping_updates_keep_the_spread_and_drains_go_on(world: Weather) -> None:
     steady, *others = world.machines
     for machine in others * 2:
         await away(6, machine)
     service_id = await world.deploy(world.spec("web", 4))
     await world.update(service_id, lambda spec: setattr(spec.task.container, "image", "app:2"))
     await asyncio.sleep(60)
-    assert sum(is_unsteady(node, world.clock.now()) for node in world.store.nodes) == 3
+    assert sum(is_flapping(node, world.clock.now()) for node in world.store.nodes) == 3
     assert sorted(one.machine.id for one in world.programs(service_id)) == sorted(one.id for one in world.machines)
     await world.set_availability(steady.id, _DRAIN)
     await asyncio.sleep(30)
@@ -197,39 +197,41 @@ async def test_when_most_nodes_are_unsteady_updates_keep_the_spread_and_drains_g
 
 
 @story(2)
-async def test_an_unsteady_node_takes_the_task_of_a_machine_that_shuts_down(world: Weather) -> None:
+async def test_a_flapping_node_takes_the_task_of_a_machine_that_shuts_down(world: Weather) -> None:
     spec = world.spec("single")
     spec.update.order = UpdateConfig.ORDER_START_FIRST
     service_id = await world.deploy(spec)
     [program] = world.programs(service_id)
-    unsteady = await flap(world)
+    flapping = await flap(world)
     await world.change_node(program.machine.id, lambda node: setattr(node.description, "shutting_down", True))
     await asyncio.sleep(30)
-    assert [one.machine for one in world.programs(service_id)] == [unsteady]
+    assert [one.machine for one in world.programs(service_id)] == [flapping]
 
 
 @story(2)
-async def test_an_unsteady_node_takes_a_task_that_runs_nowhere_else_any_longer(world: Weather) -> None:
+async def test_a_flapping_node_takes_a_task_that_runs_nowhere_else_any_longer(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     await flap(world)
     await world.set_availability(program.machine.id, _DRAIN)
     await asyncio.sleep(5)
     await program.machine.lose_power()
-    assert await seconds_to_stand_in(world, service_id) < 17
+    assert await seconds_to_replacement_task(world, service_id) < 17
 
 
 @story(1)
-async def test_another_loss_does_not_make_an_unsteady_node_steady(world: Weather) -> None:
+async def test_another_loss_does_not_make_a_flapping_node_steady(world: Weather) -> None:
     machine = await flap(world, 4)
     await asyncio.sleep(610)
     await flap(world, 1)
-    assert is_unsteady(world.store.nodes.get(machine.id), world.clock.now())
+    assert is_flapping(world.store.nodes.get(machine.id), world.clock.now())
 
 
 @pytest.mark.parametrize("then", ["returns", "stays away", "is drained"])
 @story(2)
-async def test_an_update_waits_for_the_silent_node_of_a_task_that_may_not_restart(world: Weather, then: str) -> None:
+async def test_an_update_waits_for_the_unreachable_node_of_a_task_that_may_not_restart(
+    world: Weather, then: str
+) -> None:
     spec = world.spec("once")
     spec.task.restart.condition, spec.update.monitor.seconds = RestartPolicy.CONDITION_NONE, 20
     service_id = await world.deploy(spec)
@@ -252,7 +254,7 @@ async def test_an_update_waits_for_the_silent_node_of_a_task_that_may_not_restar
 
 
 @story(2)
-async def test_a_task_that_its_silent_node_starts_after_its_stand_in_is_one_of_two_until_the_return(
+async def test_a_task_that_its_unreachable_node_starts_after_its_replacement_task_is_one_of_two_until_the_return(
     world: Weather,
 ) -> None:
     for machine in world.machines:
@@ -263,9 +265,9 @@ async def test_a_task_that_its_silent_node_starts_after_its_stand_in_is_one_of_t
     another(world, slow).pull = (0.1, 0.1)
     await away(40, slow)
     await asyncio.sleep(10)
-    stand_in, original = world.runs(service_id)
+    replacement_task, original = world.runs(service_id)
     assert original.task.id == task.id
-    assert world.programs(service_id) == [stand_in]
+    assert world.programs(service_id) == [replacement_task]
 
 
 @pytest.mark.parametrize("then", ["stays away", "reboots", "is drained"])

@@ -31,16 +31,16 @@ def labels(**more):
     return f"annotations {{ {' '.join(pairs)} }}"
 
 
-def expected_instants(zone, local_time, days):
+def expected_scheduled_times(zone, local_time, days):
     """Without cronsim: the first instant of each day at which the zone's clocks show the time, or a later one."""
     for day in (date(2026, 1, 1) + timedelta(days=number) for number in range(367)):
         if days == "SUN" and day.isoweekday() != 7:
             continue
         wanted = datetime.combine(day, local_time)
-        instant = wanted.replace(tzinfo=ZoneInfo(zone)).astimezone(UTC) - timedelta(hours=2)
-        while instant.astimezone(ZoneInfo(zone)).replace(tzinfo=None) < wanted:
-            instant += timedelta(minutes=15)
-        yield instant.strftime("%Y-%m-%dT%H:%M:%SZ")
+        scheduled_time = wanted.replace(tzinfo=ZoneInfo(zone)).astimezone(UTC) - timedelta(hours=2)
+        while scheduled_time.astimezone(ZoneInfo(zone)).replace(tzinfo=None) < wanted:
+            scheduled_time += timedelta(minutes=15)
+        yield scheduled_time.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 # The clocks change on Sundays.
@@ -48,9 +48,11 @@ def expected_instants(zone, local_time, days):
     ("seed", "days"), [(0, "SUN"), *(pytest.param(n, "*", marks=pytest.mark.soak) for n in (0, 1))]
 )
 @story
-async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no_instant(seed, days, monkeypatch):
+async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no_scheduled_time(
+    seed, days, monkeypatch
+):
     # It is for clocks that are set; half a million wake-ups would only make the test slow.
-    monkeypatch.setattr(loop, "_LONGEST_SLEEP", 86400.0)
+    monkeypatch.setattr(loop, "_MAX_SLEEP", 86400.0)
     # These times are skipped or repeated once in the year. Lord Howe's clocks change by half an hour.
     times = {"Europe/Madrid": time(2, 30), "America/Havana": time(0, 30), "Australia/Lord_Howe": time(2, 15)}
     if seed % 2:
@@ -63,12 +65,12 @@ async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no
             await world.add(
                 f'replicated_job {{}} schedule {{ cron: "{local:%M %H} * * {days}" time_zone: "{zone}" }}', name
             )
-            instants = expected_instants(zone, local, days)
-            expected[name] = [one for one in instants if "2026-01-01T00:02" < one < "2027-01-01"]
+            scheduled_times = expected_scheduled_times(zone, local, days)
+            expected[name] = [one for one in scheduled_times if "2026-01-01T00:02" < one < "2027-01-01"]
         changes = 0
-        for instant in sorted(at(one) for instants in expected.values() for one in instants):
+        for scheduled_time in sorted(at(one) for scheduled_times in expected.values() for one in scheduled_times):
             # Mostly just when a run is being started, or ends.
-            when = instant + world.rng.choice([-1, 0, 0.01, 0.03, 0.06, 0.3, 5.3, 900])
+            when = scheduled_time + world.rng.choice([-1, 0, 0.01, 0.03, 0.06, 0.3, 5.3, 900])
             if world.rng.random() < 0.25 and when > world.clock.now():
                 await asyncio.sleep(when - world.clock.now())
                 world.stop_leader()
@@ -77,9 +79,9 @@ async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no
                 changes += 1
         await world.until_time("2027-01-01T00:00:00Z")
         assert changes > 25
-        for name, instants in expected.items():
-            assert len(instants) == (365 if days == "*" else 52)
-            assert world.started(name) == instants
+        for name, scheduled_times in expected.items():
+            assert len(scheduled_times) == (365 if days == "*" else 52)
+            assert world.started(name) == scheduled_times
             assert {text.split()[1] for text in world.runs(name)} == {"succeeded"}
             assert len(world.tasks(world.service(name).id)) == 5
 
@@ -117,7 +119,7 @@ async def test_a_new_schedule_holds_at_once_and_owes_nothing_of_the_past():
 
 
 @story
-async def test_a_deploy_at_the_planned_instant_neither_loses_the_run_nor_is_out_of_sequence():
+async def test_a_deploy_at_the_planned_scheduled_time_neither_loses_the_run_nor_is_out_of_sequence():
     async with jobs() as world:
         await world.add()
         await asyncio.sleep(1)
@@ -166,7 +168,7 @@ async def test_a_run_whose_secret_was_removed_by_a_deploy_fails_instead_of_hangi
     ("catch_up", "last"), [("", "00:00 succeeded"), ("schedule { catch_up { seconds: 10 } }", "00:00 missed")]
 )
 @story
-async def test_after_an_outage_only_the_newest_instant_runs_if_it_is_not_too_late(catch_up, last):
+async def test_after_an_outage_only_the_newest_scheduled_time_runs_if_it_is_not_too_late(catch_up, last):
     async with jobs() as world:
         await world.add(f'replicated_job {{}} schedule {{ cron: "* * * * *" }} {catch_up}')
         world.stop_leader()
@@ -283,7 +285,7 @@ async def test_a_global_job_runs_on_each_node_and_fails_without_one():
 
 
 async def cut_off(world):
-    """The node of the running task falls silent; gives back its agent and the task's id."""
+    """The node of the running task becomes unreachable; gives back its agent and the task's id."""
     await world.until_time("01:00:05")
     (task,) = world.running()
 
@@ -307,7 +309,7 @@ async def report_success(world, agent, task_id):
 
 
 @story
-async def test_a_lost_run_gets_a_stand_in_which_is_dropped_when_the_first_reports_success():
+async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_first_reports_success():
     async with jobs() as world:
         world.lasts = 1000
         await world.add()
@@ -320,12 +322,12 @@ async def test_a_lost_run_gets_a_stand_in_which_is_dropped_when_the_first_report
 
 @pytest.mark.parametrize(("silence", "result"), [(120, "succeeded"), (600, "failed")])
 @story
-async def test_without_restarts_a_run_is_made_at_most_once(silence, result):
+async def test_without_restarts_a_run_is_made_at_most_once(idle_time, result):
     async with jobs() as world:
         world.lasts = 1000
         await world.add(f"{HOURLY} {NO_RESTART}")
         agent, task_id = await cut_off(world)
-        await asyncio.sleep(silence)
+        await asyncio.sleep(idle_time)
         await report_success(world, agent, task_id)
         assert (world.runs(), len(world.made)) == ([f"01:00 {result}"], 1)
         assert result == "succeeded" or "may have done" in world.service().schedule_status.history[0].message

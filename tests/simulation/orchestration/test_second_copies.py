@@ -1,10 +1,10 @@
-"""Second copies of images on virtual time: the real store and keeper, with nodes that only report what they have."""
+"""Second copies of images on virtual time: the real store and watchdog, with nodes that only report what they have."""
 
 import asyncio
 
 from flota.manager.controllers.notifications import conditions
 from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.dispatcher.images.replicator import ImageKeeper
+from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from tests.simulation.orchestration.scheduled import jobs, story
 
@@ -22,26 +22,26 @@ async def test_a_service_says_that_no_node_may_keep_a_copy() -> None:
             holders.put(node_id, HeldImages(port=1, images=[HeldImage(id=request.image_id)]))
 
         async def told():
-            return [one.text for one in (await conditions.look(world.store, 0, ["copies"])).values()]
+            return [one.text for one in (await conditions.poll(world.store, 0, ["copies"])).values()]
 
         def lead():
-            return asyncio.create_task(ImageKeeper(world.store, lambda: holders, keep).run())
+            return asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())
 
         holders.put(first.id, HeldImages(port=1, images=[HeldImage(id=IMAGE)]))
         task = f'container {{ image: "app:1@{IMAGE}" }} placement {{ constraints: "node.id=={first.id}" }}'
         await world.add(f"replicated {{ replicas: 0 }} task {{ {task} }}", "web")
-        keeper = lead()
+        watchdog = lead()
         await asyncio.sleep(60)
         (said,) = await told()
         assert said.startswith(f"only node {first.description.hostname} has the image app:1 of service web")
 
         version = world.service("web").meta.version.index
-        keeper.cancel()
-        keeper = lead()
+        watchdog.cancel()
+        watchdog = lead()
         await asyncio.sleep(120)
         assert (asked, world.service("web").meta.version.index) == ([], version), "a new leader changes nothing"
 
         await world.edit(f'task {{ container {{ image: "app:1@{IMAGE}" }} }}', "web", clear="task")
         await asyncio.sleep(60)
         assert (asked, await told()) == ([second.id], [])
-        keeper.cancel()
+        watchdog.cancel()

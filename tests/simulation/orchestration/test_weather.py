@@ -184,7 +184,7 @@ async def weather(seed: int) -> Weather:
             if is_calm(world):
                 return world
             await storm.resume_updates()
-        raise AssertionError(f"no calm after the storm:\n{world.picture()}")
+        raise AssertionError(f"no calm after the storm:\n{world.snapshot()}")
 
 
 @pytest.mark.parametrize("seed", seeds(ALWAYS))

@@ -25,7 +25,7 @@ _ENDED = (TaskState.TASK_STATE_COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.
 
 
 class UpdateRules:
-    """Compares tasks and services with what they were at the last look."""
+    """Compares tasks and services with what they were at the last poll."""
 
     def __init__(self, world: World) -> None:
         self._world = world

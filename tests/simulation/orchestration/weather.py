@@ -1,5 +1,5 @@
-"""A world with weather: the real dispatcher decides which nodes are silent, and machines (machines.py) are cut off,
-stall, restart and lose power while their containers run on. What users are promised is checked throughout
+"""A world with weather: the real dispatcher decides which nodes are unreachable, and machines (machines.py) are cut
+off, stall, restart and lose power while their containers run on. What users are promised is checked throughout
 (promises.py).
 """
 

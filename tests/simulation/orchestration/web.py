@@ -39,9 +39,9 @@ class Fewest:
         self.fewest = len({task.slot for task in world.up(service_id)})
 
     def __call__(self, condition: Callable[[], bool]) -> Callable[[], bool]:
-        def look() -> bool:
+        def poll() -> bool:
             slots = {task.slot for task in self.world.tasks(self.service_id) if task.status.state == RUNNING}
             self.fewest = min(self.fewest, len(slots))
             return condition()
 
-        return look
+        return poll

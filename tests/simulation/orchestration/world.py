@@ -403,9 +403,9 @@ class World:
                         await changes.next()
                         changes.drain()
             except TimeoutError:
-                raise AssertionError(f"not within {within} s:\n{self.picture()}") from None
+                raise AssertionError(f"not within {within} s:\n{self.snapshot()}") from None
 
-    def picture(self) -> str:
+    def snapshot(self) -> str:
         """All tasks, for people who look at a failed run."""
         lines = [
             f"{t.service_annotations.name} {t.slot or t.node_id[:5]} {t.id[:5]} v{t.spec_version.index} "

@@ -168,7 +168,7 @@ class Wire:
     def last_heard(self, raft_id: int) -> float:
         return self.heard.get(raft_id, float("-inf"))
 
-    def trouble_of(self, raft_id: int) -> str:
+    def problem_of(self, raft_id: int) -> str:
         return ""
 
     async def deliver_snapshot(self, message: RaftMessage, pieces: AsyncIterator[bytes]) -> None:

@@ -26,7 +26,7 @@ STORM, CALM = 12.0, 15.0
 CLIENTS, KEYS = 4, ("x", "y")
 OF_NO_INTEREST = b'{"kind": "write", "key": "nobody\'s", "value": 1}'
 # A client that has no answer by then never learns how its call ended.
-PATIENCE = 1.0
+TIMEOUT = 1.0
 
 
 class Stuck(AssertionError):
@@ -336,13 +336,13 @@ class World:
         self.trace(f"the leader {leader.id} hears nobody")
         life, term = leader.life, leader.core.term
 
-        def look() -> None:
+        def poll() -> None:
             same = leader.up and leader.life == life and leader.core.term == term and self._blocked is cut and cut
             if same and self.now >= leader.stalled_until and len(leader.core.conf.voters) > 1:
                 assert not leader.leads, f"{leader.id} hears nobody, and leads on"
 
         # Up to two checks, and what was on its way.
-        self.after(2 * ELECTION_TICKS * self.tick * max(leader.pace, 1.0) + 1.0, look)
+        self.after(2 * ELECTION_TICKS * self.tick * max(leader.pace, 1.0) + 1.0, poll)
 
     def _transfer(self) -> None:
         leader = self.leader()
@@ -439,7 +439,7 @@ class World:
             operation.failed = True
             next_call()
         else:
-            self.after(PATIENCE, next_call)
+            self.after(TIMEOUT, next_call)
 
 
 def _data(operation: Operation) -> bytes:

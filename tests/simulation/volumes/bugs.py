@@ -21,14 +21,14 @@ _passes, _step = receiver.Passes.__init__, Runner._step
 
 
 async def _extend_from_now(self, task_id, lease, asked_at):
-    await _extend(self, task_id, lease, self._keepers().now())
+    await _extend(self, task_id, lease, self._watchdogs().now())
 
 
 def _withdraw_what_it_has_not_granted(self, leased, tables, now):
     for task in leased:
         if task.holds_lease and not hasattr(self, "has_looked"):
             self._granted_at.setdefault(task.id, -math.inf)
-    self.has_looked = True
+    self.has_polled = True
     return _withdraw(self, leased, tables, now)
 
 

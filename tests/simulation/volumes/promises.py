@@ -87,7 +87,7 @@ class Promises:
             for program, files in self._files:
                 if program.ended is None:
                     self._write(program, files)
-        raise BrokenRule(f"{self._broken[0]}\n{self._world.picture()}")
+        raise BrokenRule(f"{self._broken[0]}\n{self._world.snapshot()}")
 
     def _write(self, program, files):
         row = str(len(self._written))

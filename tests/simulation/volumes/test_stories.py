@@ -54,8 +54,8 @@ async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(
     metrics = CopyMetrics(world.store, registry)
 
     async def is_behind():
-        metrics.look()
-        found = await conditions.look(world.store, world.clock.now(), ["copies"])
+        metrics.poll()
+        found = await conditions.poll(world.store, world.clock.now(), ["copies"])
         assert registry.get_sample_value("flota_volume_copies_behind", {"volume": "data"}) == bool(found)
         return bool(found)
 

@@ -106,13 +106,13 @@ class Sessions:
         recover(directory)
 
 
-class Shadow:
+class Snapshot:
     def __init__(self, volumes, names, place):
         self.paths = [place / name for name in names]
         self.mirrors = [Mirror(volumes.mountpoint(name), place / name) for name in names]
 
 
-class Shadows:
+class Snapshots:
     """worker/volumes/copies/snapshots.py. Nothing else runs during a pass, which is as good as a freeze."""
 
     def __init__(self, machine):
@@ -121,19 +121,19 @@ class Shadows:
     @asynccontextmanager
     async def kept(self, names):
         machine = self._machine
-        shadow = Shadow(machine.volumes, names, machine.disk / f"shadow-{machine.world.rng.getrandbits(60)}")
+        snapshot = Snapshot(machine.volumes, names, machine.disk / f"shadow-{machine.world.rng.getrandbits(60)}")
         try:
-            yield shadow
+            yield snapshot
         finally:
-            for mirror in shadow.mirrors:
+            for mirror in snapshot.mirrors:
                 mirror.close()
 
-    async def renew(self, shadow, budget):
+    async def renew(self, snapshot, budget):
         rng = self._machine.world.rng
         await asyncio.sleep(rng.uniform(0.05, 1.0))
         if rng.random() < 0.05:
             raise NoState("the pause was too short")
         with _as_in_a_helper():
-            for mirror in shadow.mirrors:
+            for mirror in snapshot.mirrors:
                 mirror.run(settle=False)
                 mirror.finish()

@@ -1,7 +1,7 @@
 """The world of orchestration/weather.py with disks: machines keep real volumes in a temporary directory.
 
 The leader's leases, copies and moves are the real ones, and so are the workers' leases, volumes and calls. Pretended
-are the network, the helper processes (transfers.py), and the keepers, which may kill a little late.
+are the network, the helper processes (transfers.py), and the watchdogs, which may kill a little late.
 """
 
 import asyncio
@@ -41,9 +41,9 @@ from tests.simulation.orchestration import machines
 from tests.simulation.orchestration.ledger import BY_LEADER
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.volumes.promises import Promises
-from tests.simulation.volumes.transfers import Sessions, Shadows
+from tests.simulation.volumes.transfers import Sessions, Snapshots
 
-# Seconds by which a keeper on a busy machine is late at most.
+# Seconds by which a watchdog on a busy machine is late at most.
 _LATE = 1.8
 # Seconds until a call over a dead link fails.
 _BROKEN_AFTER = 5.0
@@ -51,7 +51,7 @@ _SERVICES = {**volume_rounds_pb2.DESCRIPTOR.services_by_name, **volume_transfers
 
 
 class Kernel(machines.Kernel):
-    """Also the keepers, which outlive the worker."""
+    """Also the watchdogs, which outlive the worker."""
 
     def __init__(self, machine):
         super().__init__(machine)
@@ -117,7 +117,7 @@ class Machine(machines.Machine):
         copies = copy_store.Copies(self.volumes, self._only_reads)
         self.servicers = {
             "VolumeTransfers": transfer_calls.TransferCalls(copies, self.kernel, lambda: (self, "")),
-            "VolumeRounds": round_calls.RoundCalls(copies, Shadows(self), lambda: self),
+            "VolumeRounds": round_calls.RoundCalls(copies, Snapshots(self), lambda: self),
         }
         parts = [self.world.spawn(self.leases.run(self._ask)), self.world.spawn(self._keep_described())]
         try:
@@ -207,7 +207,7 @@ class Calls(NodeCalls):
             await asyncio.sleep(self._world.rng.uniform(0, _BROKEN_AFTER))
             raise Unavailable("the node cannot be reached")
         serving, answers = machine.serve(method, requests)
-        watching = self._world.spawn(self._break_when_silent(machine, answers))
+        watching = self._world.spawn(self._break_when_unreachable(machine, answers))
         try:
             async for answer in answers:
                 yield answer
@@ -216,7 +216,7 @@ class Calls(NodeCalls):
             answers.close()
             loop.call_later(0.01 if machine.is_reachable else 2 * _BROKEN_AFTER, serving.cancel)
 
-    async def _break_when_silent(self, machine, answers):
+    async def _break_when_unreachable(self, machine, answers):
         await machine.until(lambda: not machine.is_reachable)
         await asyncio.sleep(_BROKEN_AFTER)
         answers.end(Unavailable("the connection broke"))

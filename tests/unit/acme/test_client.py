@@ -29,9 +29,9 @@ class Busy(http.server.BaseHTTPRequestHandler):
 
 
 def test_nobody_answers() -> None:
-    with socket.socket() as silent:
-        silent.bind(("127.0.0.1", 0))
-        error = asked(f"https://127.0.0.1:{silent.getsockname()[1]}/directory")
+    with socket.socket() as unreachable:
+        unreachable.bind(("127.0.0.1", 0))
+        error = asked(f"https://127.0.0.1:{unreachable.getsockname()[1]}/directory")
     assert error == "the ACME server cannot be reached: Connection refused"
 
 

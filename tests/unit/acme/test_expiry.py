@@ -49,10 +49,10 @@ async def test_only_a_host_s_last_certificate_counts() -> None:
     assert [sum(words in line for line in said) for words in expected] == [1] * len(said)
 
     metrics, name = CertificateMetrics(store, registry), "flota_certificate_expiry_timestamp_seconds"
-    await metrics.look()
+    await metrics.poll()
     labels = {"host": "shop.example.com", "secret": "next-year"}
     assert round((registry.get_sample_value(name, labels) - time.time()) / 86400) == 90
     assert registry.get_sample_value(name, labels | {"secret": "last-year"}) is None
     await store.update(lambda tx: tx.remove(tx.services.get("s")))
-    await metrics.look()
+    await metrics.poll()
     assert registry.get_sample_value(name, labels) is None

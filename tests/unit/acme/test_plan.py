@@ -38,10 +38,10 @@ def test_after_a_failure_a_host_waits_and_others_do_not() -> None:
     assert plan(["a.example.com", "b.example.com"], [], failures, 1000) == Plan("b.example.com")
     assert plan(["a.example.com"], [], failures, 1000) == Plan(wake_at=1300)
     assert plan(["a.example.com"], [], failures, 1300) == Plan("a.example.com")
-    tries, now = 0, 0.0
+    attempts, now = 0, 0.0
     while now < 3600:
-        tries, now = tries + 1, Failure(tries + 1, now, "no").again_at
-    assert tries < 5, "Let's Encrypt takes five an hour"
+        attempts, now = attempts + 1, Failure(attempts + 1, now, "no").again_at
+    assert attempts < 5, "Let's Encrypt takes five an hour"
     assert Failure(99, 0.0, "no").again_at == DAY
 
 

@@ -14,7 +14,7 @@ from flota.manager.operations.subnets import change_subnets
 from flota.manager.store import LocalProposer, Store
 from flota.rpc.errors import FlotaError
 from flota.specs.networks.subnets import warnings_for_node
-from flota.v1.address_ranges import MOST_RANGES, first_free, parsed, reported
+from flota.v1.address_ranges import MAX_RANGES, first_free, parsed, reported
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.local_pb2 import InitRequest
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, Task
@@ -246,6 +246,6 @@ def test_first_free_is_the_first_that_overlaps_nothing(some, length) -> None:
 def test_many_ranges_are_reported_as_fewer_that_cover_them() -> None:
     many = [f"10.{high}.{low}.1" for high in range(10) for low in range(0, 200, 2)]
     told = parsed(reported([*many, "127.0.0.1/8", "fe80::1/64", "/0", ""]))
-    assert len(told) <= MOST_RANGES
+    assert len(told) <= MAX_RANGES
     assert all(str(one).startswith("10.") for one in told)
     assert all(any(map(one.overlaps, told)) for one in parsed(many))

@@ -14,7 +14,7 @@ from typing import Self
 import pytest
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from flota.base.exposition import MOST_CLIENTS, Exposition, WrittenFamily, listen
+from flota.base.exposition import MAX_CLIENTS, Exposition, WrittenFamily, listen
 
 
 class Written:
@@ -67,9 +67,9 @@ def test_other_formats_and_single_series(address: tuple[str, int]) -> None:
     assert [line for line in body.decode().splitlines() if line[0] != "#"] == ["one 1.0", 'of_text_total{a="b"} 3']
 
 
-def test_silent_clients_take_no_threads_and_keep_nobody_out(address: tuple[str, int]) -> None:
+def test_idle_clients_take_no_threads_and_keep_nobody_out(address: tuple[str, int]) -> None:
     before = set(threading.enumerate())
-    held = [socket.create_connection(address) for _ in range(MOST_CLIENTS + 20)]
+    held = [socket.create_connection(address) for _ in range(MAX_CLIENTS + 20)]
     for _ in range(3):
         assert b"one 1.0" in get(address)[0]
     assert set(threading.enumerate()) <= before

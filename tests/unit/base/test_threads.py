@@ -120,7 +120,7 @@ async def test_a_result_does_not_wait_for_the_end_of_a_call_that_blocks():
 
 
 async def test_results_of_queued_calls_come_together_as_soon_as_the_last_is_done(monkeypatch):
-    monkeypatch.setattr("flota.base.threads.LONGEST_BATCH", 3600)
+    monkeypatch.setattr("flota.base.threads.MAX_BATCH", 3600)
     threads = Threads("test")
     queued, begun, go_on = threading.Event(), threading.Event(), threading.Event()
     calls = [threads.call(work) for work in (partial(queued.wait, 10), begun.set, partial(go_on.wait, 10))]

@@ -12,7 +12,7 @@ from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
 
-def test_a_backup_is_made_looked_at_and_restored(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
+def test_a_backup_is_made_checked_and_restored(swarm: Daemon, flota: Flota, tmp_path: Path) -> None:
     file = tmp_path / "swarm"
     done = flota("backup", "create", str(file))
     assert done.status == 0, done.err

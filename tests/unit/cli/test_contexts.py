@@ -120,7 +120,7 @@ def test_an_invitation_works_once_and_a_dead_manager_goes_unnoticed(flota: Flota
     added = flota("context", "add", "--use", "prod", line, f"tcp://{free_address()}")
     assert (added.status, added.out) == (0, "prod\n"), added.err
     assert (contexts.load("prod").directory / "key.pem").stat().st_mode & 0o777 == 0o600
-    monkeypatch.setattr("flota.client.invitations._PATIENCE", 1.0)
+    monkeypatch.setattr("flota.client.invitations._TIMEOUT", 1.0)
     again = flota("context", "add", "second", line)
     assert again.status == 1
     assert "it was used, withdrawn or has expired" in again.err
@@ -174,7 +174,7 @@ def test_a_manager_that_is_cut_off_is_used_only_without_another(flota: Flota, po
         contexts.save(contexts.Context("ann", (f"tcp://{cut_off}", f"tcp://{port.address}")))
         assert flota("-c", "ann", "network", "ls", "-q") == flota("network", "ls", "-q")
         # A dead manager does not refuse an invitation; one that has a leader does.
-        monkeypatch.setattr("flota.client.invitations._PATIENCE", 1.0)
+        monkeypatch.setattr("flota.client.invitations._TIMEOUT", 1.0)
         start_of = invited(flota, port, "ben").partition("@")[0]
         assert "no quorum" in flota("context", "add", "ben", f"{start_of}@{cut_off},{free_address()}").err
     finally:

@@ -319,5 +319,5 @@ def test_a_service_that_is_stable_leaves_nothing_to_wake_up_for_while_another_is
     services["s"].observe_task(Tasks(there)(1))
     stability = Stability(services, 0.0, None)
     assert stability.check(0.0) is False
-    patience = stability.next_check(0.0)
-    assert patience is None or patience > 0.5
+    timeout_seconds = stability.next_check(0.0)
+    assert timeout_seconds is None or timeout_seconds > 0.5

@@ -130,12 +130,12 @@ def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
 
 
 def manager(
-    name: str, reachable: bool = True, state: "NodeState.ValueType" = NodeState.NODE_STATE_READY, trouble: str = ""
+    name: str, reachable: bool = True, state: "NodeState.ValueType" = NodeState.NODE_STATE_READY, problem: str = ""
 ) -> Node:
     made = Node(id=name, role=NodeRole.NODE_ROLE_MANAGER)
     made.description.hostname = name
     made.status.state = state
-    made.manager_status.trouble = trouble
+    made.manager_status.trouble = problem
     made.manager_status.reachability = (
         ManagerStatus.REACHABILITY_REACHABLE if reachable else ManagerStatus.REACHABILITY_UNREACHABLE
     )
@@ -156,7 +156,7 @@ def manager(
         ([manager("a"), *(manager(name, False, NodeState.NODE_STATE_DOWN) for name in "bc")],
          [("warning", "nodes", "not ready: b, c"),
           ("failure", "managers", "1 of 3 managers reachable: the quorum is lost")]),
-        ([manager("a"), manager("b"), manager("c", False, trouble="Input/output error")],
+        ([manager("a"), manager("b"), manager("c", False, problem="Input/output error")],
          [("failure", "managers", "c takes no part, its disk refuses: Input/output error"),
           ("failure", "managers", "2 of 3 managers reachable: no other may fail")]),
     ],

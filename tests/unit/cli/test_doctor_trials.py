@@ -119,13 +119,13 @@ def test_subnets_before_and_after_renumbering() -> None:
     ("behind", "is_stuck"), [([3, 3, 3], True), ([3, 9, 20], True), ([9, 3, 3], False), ([0, 1, 1], False)]
 )
 def test_a_manager_that_does_not_catch_up(behind, is_stuck) -> None:
-    looks = [[node("m3")] for _ in behind]
-    for [one], count in zip(looks, behind, strict=True):
+    polls = [[node("m3")] for _ in behind]
+    for [one], count in zip(polls, behind, strict=True):
         one.manager_status.behind = count
-    assert bool(list(managers.stuck(looks))) == is_stuck
+    assert bool(list(managers.stuck(polls))) == is_stuck
 
 
-def test_an_unreachable_manager_and_a_silent_node_fail_although_the_quorum_is_safe() -> None:
+def test_an_unreachable_manager_and_an_unreachable_node_fail_although_the_quorum_is_safe() -> None:
     nodes = [node(f"m{number}") for number in range(5)]
     nodes[4].manager_status.reachability = ManagerStatus.REACHABILITY_UNREACHABLE
     assert ("failure", "m4 stores nothing: the leader does not reach it") in said(swarm.nodes_found(nodes))
@@ -141,12 +141,12 @@ def test_an_earlier_leader_that_tries_nothing_is_never_well() -> None:
     assert (found.verdict, found.advice) == ("warning", "upgrade flota on the leader")
 
 
-def test_only_nodes_that_fell_silent_when_the_managers_moved_are_left_behind() -> None:
-    m1, m2, silent, left, long_dead = nodes = [node(name) for name in ("m1", "m2", "silent", "left", "long-dead")]
+def test_only_nodes_that_became_unreachable_when_the_managers_moved_are_left_behind() -> None:
+    m1, m2, unreachable, left, long_dead = nodes = [node(name) for name in ("m1", "m2", "silent", "left", "long-dead")]
     m1.manager_status.address, m1.description.moved_at = "192.0.2.9:2378", 1000
-    for one in (silent, left, long_dead):
+    for one in (unreachable, left, long_dead):
         one.status.state, one.status.since.seconds = NodeState.NODE_STATE_DOWN, 1006
-    silent.status.silent_since.seconds = 1000
+    unreachable.status.silent_since.seconds = 1000
     long_dead.status.since.seconds = long_dead.status.silent_since.seconds = 5
     assert not list(addresses.left_behind(nodes))
     m2.description.moved_at = 1001

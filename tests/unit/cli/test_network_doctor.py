@@ -130,14 +130,18 @@ def test_a_name_rightly_leaves_out_the_tasks_of_a_node_that_is_down() -> None:
         assert found.verdict == verdict
 
 
-def test_nodes_that_did_not_look_are_named() -> None:
+def test_nodes_that_did_not_check_are_named() -> None:
     nodes = [Node(id=id) for id in ("a", "b", "c")]
     nodes[2].status.state = NodeState.NODE_STATE_DOWN
-    down, silent = network.unchecked_nodes(
+    down, unreachable = network.unchecked_nodes(
         nodes, [NetworkReport(node_id="a"), NetworkReport(node_id="b", error="no answer")], NAMES
     )
     assert (down.area, down.verdict) == ("node w2", "warning")
-    assert (silent.area, silent.verdict, silent.what) == ("node w1", "failure", "the check failed: no answer")
+    assert (unreachable.area, unreachable.verdict, unreachable.what) == (
+        "node w1",
+        "failure",
+        "the check failed: no answer",
+    )
 
 
 def test_encrypted_networks_need_wireguard_on_every_node() -> None:

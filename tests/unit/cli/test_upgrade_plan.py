@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.cli.session import Session
-from flota.cli.upgrade.plan import Picture, Plan, hindrance, in_order, name_of
+from flota.cli.upgrade.plan import Plan, Snapshot, hindrance, in_order, name_of
 from flota.cli.upgrade.run import RealSwarm, Stopped, carry_out
 from flota.simulation import virtual_time
 from flota.v1.objects_pb2 import ManagerStatus, Node
@@ -80,16 +80,16 @@ class SimulatedSwarm:
             status.behind = 5000 if 8 <= self.age(name) < (1e9 if fault == "does not catch up" else 12) else 3
         return node
 
-    async def look(self, node_id: str) -> Picture:
+    async def poll(self, node_id: str) -> Snapshot:
         name = node_id.lower()
         if self.away(self.leader):
             self.leader = "m2"
         away = [name for name in self.names if self.away(name)]
         assert len(away) <= 1, "never two nodes at once"
         if "m1" in away:
-            return Picture(trouble="Cannot connect to the flota daemon")
+            return Snapshot(trouble="Cannot connect to the flota daemon")
         lost = any(self.faults.get(name) == "task is lost" and self.age(name) >= 5 for name in self.names)
-        return Picture(
+        return Snapshot(
             nodes=[self.node(name) for name in self.names],
             releases={node_id: self.release(name)} if name else {},
             # One that was unwell before is nothing that the upgrade did.
@@ -209,6 +209,6 @@ async def test_the_own_daemon_starts_again(tmp_path: Path) -> None:
     """Which is no fault when its turn has come, and reads like none."""
     session = Session(f"unix://{tmp_path}/flota.sock", "linearizable")
     try:
-        assert (await RealSwarm(session).look("")).trouble == "the daemon of this machine has not started again yet"
+        assert (await RealSwarm(session).poll("")).trouble == "the daemon of this machine has not started again yet"
     finally:
         await session.close()

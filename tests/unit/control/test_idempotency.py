@@ -161,7 +161,7 @@ async def test_a_loss_that_is_noticed_late_is_retried_too(control: Losing, socke
 
 
 async def test_a_change_whose_connection_broke_is_not_called_failed(control: Losing, socket: str, monkeypatch) -> None:
-    monkeypatch.setattr("flota.rpc.idempotency._PATIENCE", 0.0)
+    monkeypatch.setattr("flota.rpc.idempotency._TIMEOUT", 0.0)
     control.lost, control.loses = 1000, ConnectionError
     async with local_channel(socket, [IdempotentCreates()]) as channel:
         with pytest.raises(grpc.aio.AioRpcError) as lost:
@@ -173,7 +173,7 @@ async def test_a_change_whose_connection_broke_is_not_called_failed(control: Los
 async def test_a_refusal_after_an_attempt_that_may_have_worked_says_so(
     control: Losing, router: LeadsHere, socket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flota.rpc.idempotency._PATIENCE", 0.3)
+    monkeypatch.setattr("flota.rpc.idempotency._TIMEOUT", 0.3)
 
     def lose() -> Exception:
         router.refusal = NoLeader("the swarm has lost its quorum")

@@ -189,7 +189,7 @@ async def test_a_name_of_a_stack_cannot_lead_a_form_elsewhere(routed: Site) -> N
 
 
 async def test_one_user_cannot_take_all_streams(routed: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pages, "_MOST_OF_USER", 1)
+    monkeypatch.setattr(pages, "_MAX_OF_USER", 1)
     async with AsyncExitStack() as streams:
 
         async def follow() -> int:

@@ -14,7 +14,7 @@ from google.protobuf.duration_pb2 import Duration
 from flota.manager.ca.certificates import Signer, create_request, create_root
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.dispatcher.liveness.unreachable_nodes import SilentNodes
+from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
 from flota.manager.logbroker import LogBroker
 from flota.manager.nodecalls import NodeCalls, TaskCalls
 from flota.manager.store import Store, Transaction
@@ -47,7 +47,7 @@ WORKER, MANAGER = NodeRole.NODE_ROLE_WORKER, NodeRole.NODE_ROLE_MANAGER
 UNKNOWN, DOWN = NodeState.NODE_STATE_UNKNOWN, NodeState.NODE_STATE_DOWN
 READY, DISCONNECTED = NodeState.NODE_STATE_READY, NodeState.NODE_STATE_DISCONNECTED
 ASSIGNED, RUNNING = TaskState.TASK_STATE_ASSIGNED, TaskState.TASK_STATE_RUNNING
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 def key_of(change: AssignmentChange) -> tuple[str, ...]:
@@ -205,7 +205,7 @@ class Agent:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until what it has been told fulfils a condition."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not condition():
                 self._news.clear()
                 await self._news.wait()
@@ -277,9 +277,9 @@ class Swarm:
     """One manager that leads or not, its store, and the workers that were made with it."""
 
     def __init__(
-        self, directory: Path, period: float = 30.0, answer_limit: float = PATIENCE, host: str = "127.0.0.1"
+        self, directory: Path, period: float = 30.0, answer_limit: float = TIMEOUT, host: str = "127.0.0.1"
     ) -> None:
-        """Heartbeats are rare, and silent nodes are waited for, unless a test is about that."""
+        """Heartbeats are rare, and unreachable nodes are waited for, unless a test is about that."""
         self._directory = directory
         self._host = host
         self.root_pem, root_key = create_root()
@@ -302,9 +302,9 @@ class Swarm:
         """Serve, and lead."""
         self.address = free_address(self._host)
         self.managers = [Peer(node_id="m1", address=self.address)]
-        self._silent_nodes = SilentNodes(_nobody_else, self.dispatcher.silent)
+        self._unreachable_nodes = UnreachableNodes(_nobody_else, self.dispatcher.silent)
         server = node_server(
-            self.identity("m1", MANAGER), lambda: self._trust, self.address, watch=self._silent_nodes.look
+            self.identity("m1", MANAGER), lambda: self._trust, self.address, watch=self._unreachable_nodes.poll
         )
         add_DispatcherServicer_to_server(self.dispatcher, server)
         add_LogsServicer_to_server(self.log_broker, server)
@@ -328,7 +328,7 @@ class Swarm:
         """Become leader."""
         self._leading = [
             asyncio.create_task(loop.run())
-            for loop in (self.dispatcher, self.log_broker, self.node_calls, self._silent_nodes)
+            for loop in (self.dispatcher, self.log_broker, self.node_calls, self._unreachable_nodes)
         ]
         # They begin at their first step.
         await asyncio.sleep(0)
@@ -395,7 +395,7 @@ class Swarm:
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait until the store fulfils a condition."""
         with self.store.watch() as changes:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while not condition():
                     await changes.next()
 

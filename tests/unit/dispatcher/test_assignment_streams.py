@@ -105,9 +105,9 @@ async def test_a_node_that_goes_or_says_nothing_keeps_no_task_from_its_end(
 ) -> None:
     monkeypatch.setattr(connection_draining, "LIMIT", 10_000)
     monkeypatch.setattr(connection_draining, "RETURN", 0.01)
-    own, _, silent = await stopping(swarm)
+    own, _, unreachable = await stopping(swarm)
     assert own.held["task", "t1"].desired_state == RUNNING
-    await silent.drop()
+    await unreachable.drop()
     await own.until(lambda: own.held["task", "t1"].desired_state == SHUTDOWN)
     monkeypatch.setattr(connection_draining, "LIMIT", 0.01)
     own.confirms = False

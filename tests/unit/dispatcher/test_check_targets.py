@@ -2,7 +2,7 @@
 
 import pytest
 
-from flota.manager.nodecalls.port_trials import MOST_PORTS, asker_of, ports_of
+from flota.manager.nodecalls.port_trials import MAX_PORTS, asker_of, ports_of
 from flota.manager.nodecalls.trials import as_seen_by, may_probe, trial_networks, without_passing_tasks
 from flota.manager.store import LocalProposer, Store
 from flota.v1.checks_pb2 import CheckedPath
@@ -72,14 +72,14 @@ async def test_every_port_is_tried_or_says_why_not() -> None:
     web.spec.annotations.name, idle.spec.annotations.name = "web", "idle"
     web.spec.routes.add(host="example.com")
     web.endpoint.ports.add(published_port=53, protocol=PortConfig.PROTOCOL_UDP)
-    web.endpoint.ports.extend(PortConfig(published_port=1000 + number) for number in range(MOST_PORTS - 1))
+    web.endpoint.ports.extend(PortConfig(published_port=1000 + number) for number in range(MAX_PORTS - 1))
     idle.endpoint.ports.add(published_port=81)
     ports = {one.port: one for one in ports_of(await stored(web, idle, running("t", "w1")), Node(id="w2"))}
-    assert (ports[80].service, ports[443].service, len(ports)) == ("the front door", "the front door", MOST_PORTS + 3)
+    assert (ports[80].service, ports[443].service, len(ports)) == ("the front door", "the front door", MAX_PORTS + 3)
     assert {port: one.untried for port, one in ports.items() if one.untried} == {
         53: "UDP",
         81: "no task is ready",
-        998 + MOST_PORTS: f"beyond the first {MOST_PORTS}",
+        998 + MAX_PORTS: f"beyond the first {MAX_PORTS}",
     }
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from flota.manager.clock import SystemClock
 from flota.manager.dispatcher import sanitizing
-from flota.manager.dispatcher.node_writer import NodeWriter, Wish
+from flota.manager.dispatcher.node_writer import NodeWriter, StatusChange
 from flota.manager.store import Store
 from flota.manager.store.tables import Table
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeUsage
@@ -45,14 +45,14 @@ def test_every_field_has_a_limit() -> None:
         large.resources.generic.add(kind="k" * 500, name=str(number))
     kept = sanitizing.described(large)
     assert kept.ByteSize() <= sanitizing.LARGEST_DESCRIPTION
-    assert len(kept.hostname) == sanitizing.LONGEST_TEXT
-    assert len(kept.volumes) == sanitizing.MOST_ENTRIES
+    assert len(kept.hostname) == sanitizing.MAX_TEXT
+    assert len(kept.volumes) == sanitizing.MAX_ENTRIES
     assert kept.volumes[0] == Volume(name="volume0")
     assert list(kept.tunnel_keys) == [key(b"a")]
     assert (kept.wireguard, kept.tls_info.trust_root) == ("", b"")
     large.silent_ports.update({f"task{number}": 80 for number in range(50_000)} | {"a\nb": 81})
     ports = sanitizing.described(large).silent_ports
-    assert len(ports) <= sanitizing.MOST_ENTRIES
+    assert len(ports) <= sanitizing.MAX_ENTRIES
     assert "a\nb" not in ports
     small = NodeDescription(hostname="one", data_path_address="10.0.0.7", tunnel_keys=[key(b"a"), key(b"b")])
     small.silent_ports["task"] = 8080
@@ -98,7 +98,7 @@ class Swarm:
     async def says(self, name: str, address: str = "", *keys: TunnelKey, seen: str | None = None) -> NodeDescription:
         """What is kept of it."""
         description = NodeDescription(hostname=name, data_path_address=address, tunnel_keys=keys)
-        self.writer.want(name, Wish(READY, "", description, seen))
+        self.writer.want(name, StatusChange(READY, "", description, seen))
         await asyncio.wait_for(self.writer.written(name), 60)
         return self.store.nodes.get(name).description
 
@@ -110,8 +110,8 @@ async def test_no_description_keeps_the_states_of_others_from_being_committed() 
             large.engine.labels["x"] = "y" * 2_000_000
             for number in range(30_000):
                 large.volumes.add(name=f"volume{number}" * 10)
-            swarm.writer.want(name, Wish(READY, "", large))
-        swarm.writer.want("good", Wish(READY, ""))
+            swarm.writer.want(name, StatusChange(READY, "", large))
+        swarm.writer.want("good", StatusChange(READY, ""))
         for name in swarm.names:
             await asyncio.wait_for(swarm.writer.written(name), 60)
             assert swarm.store.nodes.get(name).status.state == READY
@@ -121,7 +121,7 @@ async def test_what_the_store_refuses_all_the_same_is_left_out(monkeypatch: pyte
     monkeypatch.setattr(sanitizing, "described", lambda description: description)
     async with Swarm("bad") as swarm:
         large = NodeDescription(hostname="x" * 2_000_000)
-        swarm.writer.want("bad", Wish(READY, "", large))
+        swarm.writer.want("bad", StatusChange(READY, "", large))
         await asyncio.wait_for(swarm.writer.written("bad"), 60)
         assert swarm.store.nodes.get("bad").status.state == READY
 
@@ -138,7 +138,7 @@ async def test_an_address_and_a_key_are_one_nodes() -> None:
         # Who really has the address is believed, and so is a machine that takes the place of one that is down.
         assert (await swarm.says("three", "10.0.0.1", seen="10.0.0.1")).data_path_address == "10.0.0.1"
         for name in ("one", "three"):
-            swarm.writer.want(name, Wish(DOWN, "gone"))
+            swarm.writer.want(name, StatusChange(DOWN, "gone"))
             await asyncio.wait_for(swarm.writer.written(name), 60)
         assert not (await swarm.says("two", "10.0.0.1", key(b"a"), seen="10.0.0.2")).tunnel_keys
         anew = await swarm.says("two", "10.0.0.1", key(b"a"), seen="10.0.0.9")

@@ -106,7 +106,7 @@ async def test_one_of_another_authority_is_as_root_where_the_swarm_is_not_the_au
 async def test_who_says_nothing_has_10_seconds_and_keeps_nobody_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tls_connections, "_MOST", 3)
+    monkeypatch.setattr(tls_connections, "_MAX_CONNECTIONS", 3)
     # The clock stands still until it is put on.
     loop, now = asyncio.get_running_loop(), 1000.0
     monkeypatch.setattr(loop, "time", lambda: now)
@@ -116,9 +116,9 @@ async def test_who_says_nothing_has_10_seconds_and_keeps_nobody_out(
     with socket.create_server(("127.0.0.1", 0)) as listening:
         taking = asyncio.create_task(far.run(listening))
         try:
-            silent = [await asyncio.open_connection(*listening.getsockname()) for _ in range(4)]
+            unreachable = [await asyncio.open_connection(*listening.getsockname()) for _ in range(4)]
             # One more than there may be is closed at once, the others when their time is over.
-            ends = [asyncio.create_task(reader.read()) for reader, _ in silent]
+            ends = [asyncio.create_task(reader.read()) for reader, _ in unreachable]
             await ends[3]
             for passed in (0, 9.99):
                 now += passed
@@ -127,7 +127,7 @@ async def test_who_says_nothing_has_10_seconds_and_keeps_nobody_out(
                 assert not any(end.done() for end in ends[:3])
             now += 0.02
             await asyncio.gather(*ends)
-            for _, writer in silent:
+            for _, writer in unreachable:
                 writer.close()
         finally:
             taking.cancel()

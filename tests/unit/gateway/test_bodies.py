@@ -16,7 +16,7 @@ from flota.gateway.http import Call, answer
 from flota.gateway.server import application
 from tests.bounded import bounded
 
-MOST = 16 << 20
+MAX_BODY = 16 << 20
 
 
 async def read(call: Call) -> web.StreamResponse:
@@ -43,7 +43,7 @@ async def test_16_mib(tmp_path: Path) -> None:
     await runner.setup()
     await web.UnixSite(runner, socket).start()
     try:
-        for size, status in ((MOST - 1, 200), (MOST + 1, 413), (math.inf, 413)):
+        for size, status in ((MAX_BODY - 1, 200), (MAX_BODY + 1, 413), (math.inf, 413)):
             async with (
                 aiohttp.ClientSession(connector=aiohttp.UnixConnector(socket)) as session,
                 session.post("http://docker/read", data=spaces(size)) as got,

@@ -151,14 +151,14 @@ async def test_a_layer_may_be_slow_to_begin(tmp_path: Path, registry: OddRegistr
 async def test_a_wait_for_the_last_answer_of_a_connection_is_interrupted(tmp_path, registry) -> None:
     waiting, over = threading.Event(), threading.Event()
 
-    def silent(request: Request) -> bool:
+    def unreachable(request: Request) -> bool:
         if LAYER not in request.path:
             return False
         request.reply(200, b"1", Content_Length=1000, Connection="close")
         waiting.set()
         return over.wait(120)
 
-    registry.before = silent
+    registry.before = unreachable
     store = ImageStore(tmp_path / "images", pull_limit=600)
     await store.start()
     pulling = asyncio.create_task(store.pull(f"{registry.address}/app:1"))

@@ -16,7 +16,7 @@ from random import Random
 import pytest
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.manager.dispatcher.images.holders import MOST_HOLDERS, ImageHolders
+from flota.manager.dispatcher.images.holders import MAX_HOLDERS, ImageHolders
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.auth.identity import Identity
 from flota.rpc.channels import peer_channel
@@ -190,7 +190,7 @@ async def test_what_comes_is_checked(cluster: Cluster, monkeypatch: pytest.Monke
     await one.load(parts(docker_save([(APP, ["app:latest"])])))
     record = one.shared.held()
     assert [image.tags[0] for image in record] == ["docker.io/library/app:latest"]
-    monkeypatch.setattr(fetching, "_PATIENCE", 0.0)
+    monkeypatch.setattr(fetching, "_TIMEOUT", 0.0)
 
     async def other(diff_id: str, offset: int) -> AsyncIterator[bytes]:
         yield b"x" * 10_000_000
@@ -270,7 +270,7 @@ async def test_a_node_cannot_say_what_a_digest_stands_for(cluster: Cluster, monk
     lies = serving.report(one.shared, 7946)
     lies.images[0].digests[:] = [sha256(b"another")]
     cluster.leader.put("n1", lies)
-    monkeypatch.setattr(fetching, "_PATIENCE", 0.0)
+    monkeypatch.setattr(fetching, "_TIMEOUT", 0.0)
     with pytest.raises(ImageNotFound):
         await two.provide(f"localhost:1/shop/web@{sha256(b'another')}")
 
@@ -290,7 +290,7 @@ def test_the_leader_knows_who_has_what() -> None:
         leader.put(f"n{number}", held(("old", "app:1")))
     leader.put("down", held(("old", "app:1")))
     found = leader.find("old", "n0")
-    assert len({one.node_id for one in found.holders} - {"n0", "down"}) == MOST_HOLDERS
+    assert len({one.node_id for one in found.holders} - {"n0", "down"}) == MAX_HOLDERS
     assert found.holders[0].address == "[fd00::1]:7946"
 
     leader.put("n1", held(("new", "app:1"), created=5))

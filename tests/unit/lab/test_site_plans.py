@@ -9,7 +9,7 @@ from flota.lab.sites import parse, ports_of
 NODES = ["m1", "w1", "w2", "w3"]
 
 
-def test_nodes_that_no_site_names_are_public_and_homes_look_alike():
+def test_nodes_that_no_site_names_are_public_and_homes_are_treated_alike():
     plan = Plan(1, 3, "198.18.0.0/24", site_specs=("nat=w1", "home=w2", "home=w3"))
     assert plan.addresses() == {"m1": "203.0.113.11", "w1": "203.0.113.101", "w2": "192.168.1.10", "w3": "192.168.1.10"}
     assert plan.sites[0].local_address("w1") == "172.16.1.101"

@@ -25,7 +25,7 @@ from flota.v1.logs_pb2 import (
 from flota.v1.logs_pb2_grpc import LogBrokerStub, LogsStub
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.types_pb2 import NodeState, TaskState
-from tests.unit.dispatcher.swarm import MANAGER, PATIENCE, RUNNING, UNKNOWN, Swarm, set_state, task
+from tests.unit.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, UNKNOWN, Swarm, set_state, task
 
 FAILED = TaskState.TASK_STATE_FAILED
 
@@ -55,7 +55,7 @@ class Worker:
 
     async def question(self, count: int = 1) -> SubscriptionMessage:
         """The newest thing it is told, once there are so many."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while len(self.asked) < count:
                 self._news.clear()
                 await self._news.wait()
@@ -120,7 +120,7 @@ class Subscriber:
         return [warning for message in self.messages for warning in message.warnings]
 
     async def until(self, lines: int = 0, warnings: int = 0) -> None:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while len(self.lines) < lines or len(self.warnings) < warnings:
                 self._news.clear()
                 await self._news.wait()
@@ -128,7 +128,7 @@ class Subscriber:
     async def end(self) -> None:
         """Wait until it has everything."""
         assert self.reader is not None
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self.reader
         if self.error is not None:
             raise self.error

@@ -28,7 +28,7 @@ class Collector:
     def __init__(self) -> None:
         self.port = int(free_address().rpartition(":")[2])
         self.got: list[Any] = []
-        self.troubles: list[str] = []
+        self.problems: list[str] = []
         self._news = threading.Condition()
         self._end: Callable[[], None] = lambda: None
 
@@ -52,8 +52,8 @@ class Collector:
     def until(self, count: int) -> list[Any]:
         """What there is, once it is so much."""
         with self._news:
-            assert self._news.wait_for(lambda: len(self.got) >= count, 60), (len(self.got), self.troubles)
-        assert self.troubles == []
+            assert self._news.wait_for(lambda: len(self.got) >= count, 60), (len(self.got), self.problems)
+        assert self.problems == []
         return self.got
 
 

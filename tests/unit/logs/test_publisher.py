@@ -16,7 +16,7 @@ from flota.v1.types_pb2 import NodeState, TaskState
 from flota.worker.logs import LogPublisher, TaskLog, changes, merging
 from flota.worker.logs.entries import LogEntry
 from flota.worker.logs.files import CHUNK, LogFile
-from tests.unit.dispatcher.swarm import MANAGER, PATIENCE, RUNNING, Swarm, set_state, task
+from tests.unit.dispatcher.swarm import MANAGER, RUNNING, TIMEOUT, Swarm, set_state, task
 from tests.unit.logs.conmon import BEGIN, Conmon
 
 
@@ -44,7 +44,7 @@ class Subscriber:
 
     async def until(self, *lines: str) -> None:
         """Wait for exactly these, tasks' lines in any order."""
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while len(self.lines) < len(lines):
                 self._news.clear()
                 await self._news.wait()
@@ -52,7 +52,7 @@ class Subscriber:
 
     async def end(self) -> list[str]:
         assert self._reader is not None
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await self._reader
         return self.lines
 
@@ -276,7 +276,7 @@ async def test_a_follower_that_goes_is_read_for_no_longer(scene: Scene) -> None:
     await follower.until("a\n")
     assert len(scene.publisher) == 1
     follower.go()
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         while len(scene.publisher):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
 

@@ -107,7 +107,7 @@ class Node:
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(destination, "_FIRST_PAUSE", 0.01)
-    monkeypatch.setattr(destination, "_LONGEST_PAUSE", 0.05)
+    monkeypatch.setattr(destination, "_MAX_PAUSE", 0.05)
     made = Node(tmp_path)
     await made.shipper.start()
     yield made
@@ -186,7 +186,7 @@ async def test_a_defect_loses_nothing(node: Node, monkeypatch: pytest.MonkeyPatc
 
 
 async def test_too_much_that_nobody_takes_goes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shipper, "MOST_LEFT", 3000)
+    monkeypatch.setattr(shipper, "MAX_LEFT", 3000)
     for name in ("one", "two"):
         conmon = await node.container(name, order("gelf", **{"gelf-address": "tcp://127.0.0.1:1"}))
         conmon.write("x" * 1500)

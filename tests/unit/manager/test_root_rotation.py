@@ -23,7 +23,7 @@ from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole
 
 NOW = datetime.datetime.now(datetime.UTC)
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 def new_root() -> RootCa:
@@ -169,7 +169,7 @@ async def test_nodes_are_told_again_when_another_root_is_asked_for() -> None:
 
     async def until(condition: Callable[[], bool]) -> None:
         with store.watch() as changes:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while not condition():
                     await changes.next()
 

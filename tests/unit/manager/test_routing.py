@@ -35,7 +35,7 @@ class Follower:
         self.leader = leader
         self.removed = asyncio.Event()
         self.elected = asyncio.Event()
-        self.silent_for = 0.0
+        self.unreachable_for = 0.0
         self.quorum = self
 
     async def wait_for_leader(self) -> str:
@@ -52,7 +52,7 @@ class Follower:
         await asyncio.Event().wait()
 
     def heard_from(self, address: str, within: float | None = None) -> bool:
-        return self.silent_for < (0.8 if within is None else within)
+        return self.unreachable_for < (0.8 if within is None else within)
 
 
 class Control(control_pb2_grpc.ControlServicer):
@@ -169,8 +169,8 @@ async def test_a_call_that_lasts_is_not_cut_off_by_a_new_certificate(swarm: Swar
 
 
 @pytest.mark.parametrize(("silent_for", "answered"), [(0.7, False), (0.1, True)])
-async def test_calls_to_a_former_leader_go_on_unless_it_was_replaced_because_it_was_silent(
-    swarm: Swarm, silent_for: float, answered: bool
+async def test_calls_to_a_former_leader_go_on_unless_it_was_replaced_because_it_was_unreachable(
+    swarm: Swarm, unreachable_for: float, answered: bool
 ) -> None:
     router, member = LeaderRouter(Identity(swarm.folder / "m2")), Follower(swarm.address)
     router.use(cast(RaftNode, member))
@@ -180,7 +180,7 @@ async def test_calls_to_a_former_leader_go_on_unless_it_was_replaced_because_it_
     watching = aiter(control_pb2_grpc.ControlStub(channel).Watch(control_pb2.WatchRequest(), timeout=60))
     swarm.control.happened.release()
     await anext(watching)
-    member.silent_for = silent_for
+    member.unreachable_for = unreachable_for
     member.elected.set()
     try:
         if answered:

@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 
 from flota.manager.ca.certificates import Signer, create_request, create_root
-from flota.node.certificate import OtherClock, trouble
+from flota.node.certificate import OtherClock, problem
 from flota.v1.types_pb2 import NodeRole
 
 NOW = datetime(2030, 6, 1, 12, tzinfo=UTC)
@@ -31,7 +31,7 @@ MINE = certificate()
     ("now", "theirs", "said"),
     [
         (NOW, None, ""),
-        # What was wrong while the clock was is no trouble any longer, whatever was heard meanwhile.
+        # What was wrong while the clock was is no problem any longer, whatever was heard meanwhile.
         (NOW, NOW + YEAR, ""),
         (
             NOW + YEAR,
@@ -62,10 +62,10 @@ MINE = certificate()
 def test_a_wrong_clock_is_told_from_a_long_absence(now: datetime, theirs: datetime | None, said: str) -> None:
     """`theirs`: what a manager's clock says."""
     other = None if theirs is None else OtherClock("10.0.0.1:2377", theirs, time.monotonic())
-    assert trouble(MINE, now, other) == said
+    assert problem(MINE, now, other) == said
 
 
 def test_a_manager_is_never_told_to_leave() -> None:
     """The last one would take the swarm with it."""
-    said = trouble(MINE, NOW + YEAR, None, "the disk cannot be read")
+    said = problem(MINE, NOW + YEAR, None, "the disk cannot be read")
     assert said.endswith(": this manager cannot sign another one (the disk cannot be read)")

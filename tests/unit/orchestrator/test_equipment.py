@@ -20,7 +20,7 @@ CPU = 1_000_000_000
 _ROUNDS = 20
 
 
-class Unsteady(LocalProposer):
+class Flapping(LocalProposer):
     """Loses the first transactions that create tasks."""
 
     def __init__(self, store: Store, losses: int) -> None:
@@ -55,7 +55,7 @@ def service(replicas: int, cpus: int = 0) -> Service:
 async def first_events(things: Iterable[StoreObject], tasks: int, losses: int = 0) -> tuple[Store, list[Task]]:
     """Have a leader look after a new cluster with these things; gives its tasks as they were created."""
     store = Store()
-    Unsteady(store, losses)
+    Flapping(store, losses)
     network = Network(id="back")
     network.spec.annotations.name = "back"
 

@@ -180,9 +180,9 @@ def test_resolv_conf() -> None:
 class Answering(asyncio.DatagramProtocol):
     """A server that answers every question with one address, and counts; it misses the first `missed`."""
 
-    def __init__(self, silent: bool, tamper: Callable[[bytes], bytes], missed: int) -> None:
+    def __init__(self, unreachable: bool, tamper: Callable[[bytes], bytes], missed: int) -> None:
         self.asked = 0
-        self.silent = silent
+        self.silent = unreachable
         self.tamper = tamper
         self.missed = missed
 
@@ -200,11 +200,11 @@ class Answering(asyncio.DatagramProtocol):
 
 @asynccontextmanager
 async def serving(
-    address: str, port: int = 0, *, silent: bool = False, tamper: Callable[[bytes], bytes] = bytes, missed: int = 0
+    address: str, port: int = 0, *, unreachable: bool = False, tamper: Callable[[bytes], bytes] = bytes, missed: int = 0
 ) -> AsyncIterator[tuple[Answering, int]]:
     loop = asyncio.get_running_loop()
     transport, server = await loop.create_datagram_endpoint(
-        lambda: Answering(silent, tamper, missed), local_addr=(address, port)
+        lambda: Answering(unreachable, tamper, missed), local_addr=(address, port)
     )
     try:
         yield server, transport.get_extra_info("sockname")[1]
@@ -240,28 +240,28 @@ async def test_an_answer_is_kept_for_its_time_and_grows_older() -> None:
 
 @pytest.fixture
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for what, seconds in (("PATIENCE", 0.3), ("STAGGER", 0.05), ("_AGAIN", 0.1)):
+    for what, seconds in (("TIMEOUT", 0.3), ("STAGGER", 0.05), ("_AGAIN", 0.1)):
         monkeypatch.setattr(f"flota.overlay.dns.upstream.{what}", seconds)
 
 
 @pytest.mark.usefixtures("quick")
-async def test_a_silent_server_is_asked_last_for_a_while() -> None:
+async def test_an_unreachable_server_is_asked_last_for_a_while() -> None:
     clock = Hand()
-    async with serving("127.0.0.2", silent=True) as (silent, port), serving("127.0.0.1", port) as (server, _):
+    async with serving("127.0.0.2", unreachable=True) as (unreachable, port), serving("127.0.0.1", port) as (server, _):
         upstream = Upstream(port=port, clock=clock)
         for number in range(3):
             answer = await upstream.ask(*a_query(f"n{number}.example.org"), ["127.0.0.2", "127.0.0.1"], stream=False)
             assert DNSRecord.parse(answer).header.rcode == RCODE.NOERROR
-        assert (silent.asked, server.asked) == (1, 3)
+        assert (unreachable.asked, server.asked) == (1, 3)
         clock.now += 11
         await upstream.ask(*a_query("later.example.org"), ["127.0.0.2", "127.0.0.1"], stream=False)
-        assert silent.asked == 2
+        assert unreachable.asked == 2
 
 
 @pytest.mark.usefixtures("quick")
 async def test_names_nobody_answers_for_do_not_take_others_away() -> None:
     """A resolver says nothing for a name whose own servers are dead; it is the only one, and answers the next."""
-    async with serving("127.0.0.1", silent=True) as (server, port):
+    async with serving("127.0.0.1", unreachable=True) as (server, port):
         upstream = Upstream(port=port)
         dead = await upstream.ask(*a_query("dead.example.org"), ["127.0.0.1"], stream=False)
         assert DNSRecord.parse(dead).header.rcode == RCODE.SERVFAIL
@@ -286,7 +286,7 @@ async def test_a_refusal_counts_only_if_nobody_knows_better() -> None:
     async with (
         serving("127.0.0.2", tamper=refused) as (_, port),
         serving("127.0.0.1", port),
-        serving("127.0.0.3", port, silent=True),
+        serving("127.0.0.3", port, unreachable=True),
     ):
         upstream = Upstream(port=port)
         for servers, code in (

@@ -43,7 +43,7 @@ def test_what_must_not_be_used_any_longer_does_not_wait() -> None:
     assert may_wait(behind(3), {}), "most of its tasks end before they forget its address"
 
 
-def test_each_task_is_looked_at_after_a_change_that_some_may_not_wait_for() -> None:
+def test_each_task_is_checked_after_a_change_that_some_may_not_wait_for() -> None:
     growth = Growth()
     growth.note(behind(3), 0.0)
     assert growth.goes_on

@@ -8,7 +8,7 @@ from flota.cli.doctor.node_tunnels import node_tunnels
 from flota.manager.dispatcher.networks.wan_nodes import WanNodes
 from flota.manager.dispatcher.sanitizing import described
 from flota.overlay.wan.device import peers_in
-from flota.overlay.wan.links import SILENCE, Links, Seen, wan_mtu
+from flota.overlay.wan.links import UNREACHABLE_TIMEOUT, Links, Seen, wan_mtu
 from flota.v1.node_reach import TUNNEL_RANGES, is_hidden, is_inside, open_address_of, tunnel_address_of
 from flota.v1.objects_pb2 import Node, NodeDescription, NodeReach
 from flota.v1.types_pb2 import NodeState, NodeTunnels, TunnelKey
@@ -159,16 +159,16 @@ def test_one_of_two_neighbours_returns_to_the_private_address_once(name, other, 
     assert here.endpoints[other] == tried
 
 
-def test_a_silent_peer_is_reached_through_the_relay():
+def test_an_unreachable_peer_is_reached_through_the_relay():
     here = WireGuard(Leader(PUBLIC, CLOUD[0], HOMES[0]), "h1")
     here.step(0)
     assert TUNNEL_RANGES[4] in here.seen[PUBLIC.description.reach.key.public_key].allowed
     assert not here.is_direct("c2")
     here.step(1, ["m1", "c2"])
     assert here.is_direct("c2")
-    here.step(2 + SILENCE, ["m1"])
+    here.step(2 + UNREACHABLE_TIMEOUT, ["m1"])
     assert not here.is_direct("c2")
-    assert here.links.unreached(2 + SILENCE) == ["c2"]
+    assert here.links.unreached(2 + UNREACHABLE_TIMEOUT) == ["c2"]
 
 
 def test_both_ends_give_up_a_tunnel_that_works_one_way() -> None:
@@ -178,7 +178,7 @@ def test_both_ends_give_up_a_tunnel_that_works_one_way() -> None:
         one.step(0)
         one.seen[key] = Seen(one.seen[key].allowed, 0.0, 92, "203.0.113.2:40000")
         one.step(1)
-    [reset], _ = deaf.links.settings(deaf.seen, 2 + SILENCE)
+    [reset], _ = deaf.links.settings(deaf.seen, 2 + UNREACHABLE_TIMEOUT)
     assert reset.anew, "without a session it sends only attempts at a handshake"
     assert reset.endpoint.startswith("203.0.113.2:")
     for attempt in range(1, 5):
@@ -226,17 +226,17 @@ def test_what_wg_prints():
     assert peers_in(dump, 5) == {b"a": Seen(frozenset({"244.0.0.1/32", "240.0.0.0/6"}), math.inf, 148, "(none)")}
 
 
-def test_doctor_names_a_silent_tunnel_and_a_node_without_any():
+def test_doctor_names_an_unreachable_tunnel_and_a_node_without_any():
     without = node("c2", "203.0.113.2")
     without.description.reach.ClearField("key")
     home = node("h1", "192.168.1.10", "198.51.100.1", unreached=["m1"])
-    closed, silent = node_tunnels([PUBLIC, without, home], NodeTunnels.NODE_TUNNELS_REQUIRED)
+    closed, unreachable = node_tunnels([PUBLIC, without, home], NodeTunnels.NODE_TUNNELS_REQUIRED)
     assert closed.what.startswith("c2 has no WireGuard, and tunnels are required")
     assert closed.what.endswith("between it and h1, m1")
-    assert closed.verdict == silent.verdict == "failure"
+    assert closed.verdict == unreachable.verdict == "failure"
     [clear] = node_tunnels([PUBLIC, without], NodeTunnels.NODE_TUNNELS_OPTIONAL)
     assert (clear.verdict, "not encrypted" in clear.what) == ("warning", True)
-    assert "let UDP 51822 through to 203.0.113.1" in silent.advice
+    assert "let UDP 51822 through to 203.0.113.1" in unreachable.advice
     assert not list(node_tunnels([PUBLIC, *HOMES], NodeTunnels.NODE_TUNNELS_REQUIRED))
 
 

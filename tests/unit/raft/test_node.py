@@ -142,9 +142,9 @@ async def test_a_snapshot_that_the_disk_refuses_is_told_and_taken_when_it_can_be
     with monkeypatch.context() as patch:
         patch.setattr(f"flota.manager.raft.snapshots.{where}", is_full)
         await machines.start(third)
-        await eventually(lambda: "No space left" in third.node.disk_trouble)
+        await eventually(lambda: "No space left" in third.node.disk_problem)
     await eventually(lambda: third.state.applied == first.state.applied)
-    await eventually(lambda: third.node.disk_trouble == "")
+    await eventually(lambda: third.node.disk_problem == "")
     # Of the attempts nothing is left.
     snapshots = third.directory / "snapshots"
     await eventually(lambda: [path.suffix for path in snapshots.iterdir()] == [".snap"])

@@ -41,7 +41,7 @@ _OPTIONS = {
 }
 
 
-class Patience(Random):
+class FixedTimeouts(Random):
     """Member 1 waits election_ticks for a leader, member 2 one more, and so on."""
 
     def __init__(self, id: int) -> None:
@@ -75,7 +75,7 @@ class Machine:
         disk = self.disk
         log = RaftLog(disk.snapshot, disk.entries, disk.state.commit)
         conf = membership.copy_of(disk.snapshot.conf_state)
-        self.raft = self._core(self.id, conf, log, disk.state, Patience(self.id), self.config)
+        self.raft = self._core(self.id, conf, log, disk.state, FixedTimeouts(self.id), self.config)
         self.values = list(disk.data)
         self.taken: Ready | None = None
         self.snapshots: dict[int, list[str]] = {}
@@ -216,7 +216,7 @@ class Group:
         ready = member.raft.ready()
         if ready:
             member.taken = ready
-            yield from self._wishes(member, ready)
+            yield from self._recommendations(member, ready)
             yield from self._post(member, ready.messages)
 
     def do_persist(self, id: str) -> Iterator[str]:
@@ -328,16 +328,16 @@ class Group:
         assert member.up, f"{id} is down"
         return member
 
-    def _wishes(self, member: Machine, ready: Ready) -> Iterator[str]:
-        wishes: list[str] = []
+    def _recommendations(self, member: Machine, ready: Ready) -> Iterator[str]:
+        recommendations: list[str] = []
         state, known = ready.hard_state, member.disk.state
         if state is not None and (state.term, state.voted_for) != (known.term, known.voted_for):
-            wishes.append(f"term {state.term}" + (f" vote {state.voted_for}" if state.voted_for else ""))
+            recommendations.append(f"term {state.term}" + (f" vote {state.voted_for}" if state.voted_for else ""))
         if ready.snapshot is not None:
-            wishes.append(f"snapshot {ready.snapshot.index}/{ready.snapshot.term}")
-        wishes += [entry_words(entry) for entry in ready.entries]
-        if wishes:
-            yield f"{member.id}: persists {', '.join(wishes)}"
+            recommendations.append(f"snapshot {ready.snapshot.index}/{ready.snapshot.term}")
+        recommendations += [entry_words(entry) for entry in ready.entries]
+        if recommendations:
+            yield f"{member.id}: persists {', '.join(recommendations)}"
 
     def _post(self, member: Machine, messages: list[RaftMessage]) -> Iterator[str]:
         for message in messages:

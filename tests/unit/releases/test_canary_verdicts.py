@@ -38,9 +38,9 @@ def test_a_version_as_flaky_as_the_old_one_is_rarely_blamed():
     random, blamed = Random(1), 0
     for _ in range(100):
         new = old = 0
-        for look in range(1, 31):
+        for poll in range(1, 31):
             new, old = (sum(random.random() < 0.05 for _ in range(n)) + had for n, had in ((10, new), (90, old)))
-            if fault_of(gate((10 * look, new, 0), (90 * look, old, 0)), CanaryConfig(), at_end=look == 30):
+            if fault_of(gate((10 * poll, new, 0), (90 * poll, old, 0)), CanaryConfig(), at_end=poll == 30):
                 blamed += 1
                 break
     assert blamed <= 3

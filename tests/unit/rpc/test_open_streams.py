@@ -24,10 +24,10 @@ class Context:
 
 
 async def test_a_stream_that_began_while_its_caller_was_more_ends_although_the_caller_is_what_it_was() -> None:
-    now, looks = WORKER, asyncio.Semaphore(0)
+    now, polls = WORKER, asyncio.Semaphore(0)
 
     def who(_: Calling) -> Caller:
-        looks.release()
+        polls.release()
         return now
 
     streams = OpenStreams(who, interval=0.001)
@@ -43,7 +43,7 @@ async def test_a_stream_that_began_while_its_caller_was_more_ends_although_the_c
 
     session = opened("/flota.v1.Dispatcher/Session")
     for _ in range(3):
-        await looks.acquire()
+        await polls.acquire()
     now = MANAGER
     watch = opened("/flota.v1.Control/Watch")
     await asyncio.sleep(0)

@@ -14,7 +14,7 @@ from flota.manager.scheduler.nodes import FAILURES_COUNT_FOR, NodeSet
 from flota.manager.scheduler.placement import Group, Outcome, Placement
 from flota.specs.constraints import ConstraintError, node_fits, parse
 from flota.specs.limits import ALL_OF_NODE
-from flota.v1.network_devices import MOST_DEVICES, has_device, reported
+from flota.v1.network_devices import MAX_DEVICES, has_device, reported
 from flota.v1.objects_pb2 import Cluster as StoredCluster
 from flota.v1.objects_pb2 import Network, Node, Task
 from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState, NodeTunnels, TaskState
@@ -386,10 +386,10 @@ def test_a_node_makes_the_device_of_a_vlan_and_tells_of_no_device_of_a_single_co
 
 
 def test_a_node_with_too_many_devices_says_nothing_of_them() -> None:
-    assert reported([f"vlan{number}" for number in range(MOST_DEVICES + 1)]) == []
+    assert reported([f"vlan{number}" for number in range(MAX_DEVICES + 1)]) == []
 
 
-def test_apart_and_near_are_looked_at_for_every_task_of_a_group() -> None:
+def test_apart_and_near_are_checked_for_every_task_of_a_group() -> None:
     cluster = Cluster(node("a"), node("b"), node("c"))
     cluster.put("a", 1, service="db")
     cluster.place(4, apart=("db",))

@@ -12,7 +12,7 @@ def at(text):
     return int(datetime.fromisoformat(text).timestamp())
 
 
-def instants(cron, start, count):
+def scheduled_times(cron, start, count):
     found = [at(start)]
     for _ in range(count):
         found.append(cron.next_after(found[-1]))
@@ -22,18 +22,24 @@ def instants(cron, start, count):
 @pytest.mark.parametrize("expression", ["30 2 * * *", "0 30 2 * * *"])
 def test_a_skipped_time_is_planned_after_the_jump_and_a_repeated_one_once(expression):
     cron = parse_cron(expression, "Europe/Madrid")
-    assert instants(cron, "2027-03-28T00:00+01:00", 2) == [at("2027-03-28T03:00+02:00"), at("2027-03-29T02:30+02:00")]
-    assert instants(cron, "2027-10-31T00:00+02:00", 2) == [at("2027-10-31T02:30+02:00"), at("2027-11-01T02:30+01:00")]
+    assert scheduled_times(cron, "2027-03-28T00:00+01:00", 2) == [
+        at("2027-03-28T03:00+02:00"),
+        at("2027-03-29T02:30+02:00"),
+    ]
+    assert scheduled_times(cron, "2027-10-31T00:00+02:00", 2) == [
+        at("2027-10-31T02:30+02:00"),
+        at("2027-11-01T02:30+01:00"),
+    ]
 
 
-def test_inside_the_repeated_hour_the_next_instant_is_not_in_the_past():
+def test_inside_the_repeated_hour_the_next_scheduled_time_is_not_in_the_past():
     cron = parse_cron("30 2 * * *", "Europe/Madrid")
     assert cron.next_after(at("2027-10-31T02:10+01:00")) == at("2027-11-01T02:30+01:00")
 
 
 @pytest.mark.parametrize("start", ["2027-03-28T00:00+01:00", "2027-10-31T00:00+02:00"])
 def test_steps_follow_real_time(start):
-    found = instants(parse_cron("*/5 * * * *", "Europe/Madrid"), start, 72)
+    found = scheduled_times(parse_cron("*/5 * * * *", "Europe/Madrid"), start, 72)
     assert found == [at(start) + 300 * n for n in range(1, 73)]
 
 
@@ -91,7 +97,7 @@ def test_refusals_name_field_and_value(expression, zone, path, words):
     st.integers(-90_000, 7200),
     st.integers(0, 100_000),
 )
-def test_looking_back_finds_the_instant_that_stepping_finds(expression, change, offset, span):
+def test_searching_back_finds_the_scheduled_time_that_stepping_finds(expression, change, offset, span):
     cron, after = parse_cron(expression, change[0]), at(change[1]) + offset
     newest, step = None, cron.next_after(after)
     while step <= after + span:
@@ -100,7 +106,7 @@ def test_looking_back_finds_the_instant_that_stepping_finds(expression, change, 
     assert cron.newest_between(after, after + span) == newest
 
 
-def test_looking_back_over_years_does_not_count_the_misses(monkeypatch):
+def test_searching_back_over_years_does_not_count_the_misses(monkeypatch):
     calls, next_after = [], Cron.next_after
     monkeypatch.setattr(Cron, "next_after", lambda self, time: calls.append(time) or next_after(self, time))
     now = at("2030-01-01T00:00:30Z")

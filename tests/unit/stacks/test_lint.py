@@ -3,13 +3,13 @@
 import pytest
 
 from flota.stacks.compose.reading import read_document
-from flota.stacks.lint import RULES, look
+from flota.stacks.lint import RULES, poll
 from tests.unit.stacks.help import project
 
 
 def found(text: str) -> list[tuple[str, int, str]]:
     """(rule, line, key) of all findings."""
-    return [(each.rule, each.line, each.key) for each in look(project(text), [read_document(text, "c.yml")])]
+    return [(each.rule, each.line, each.key) for each in poll(project(text), [read_document(text, "c.yml")])]
 
 
 GOOD = """

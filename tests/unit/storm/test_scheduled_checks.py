@@ -6,7 +6,7 @@ from flota.manager.operations.runs import pass_over
 from flota.v1.objects_pb2 import ScheduleStatus
 from flota.v1.schedules_pb2 import JobRun
 from tests.storm.record import Record
-from tests.storm.schedules import Observed, instants_lost_or_doubled, note_history, notices_repeated
+from tests.storm.schedules import Observed, note_history, notices_repeated, scheduled_times_lost_or_doubled
 
 
 @pytest.mark.parametrize(
@@ -18,18 +18,18 @@ from tests.storm.schedules import Observed, instants_lost_or_doubled, note_histo
         ({10: "succeeded", 30: "succeeded"}, [10, 30], "not in the history"),
     ],
 )
-def test_instants(states, ran, finding):
-    found = [text for _, text in instants_lost_or_doubled(Record(scheduled=Observed(states, ran)))]
+def test_scheduled_times(states, ran, finding):
+    found = [text for _, text in scheduled_times_lost_or_doubled(Record(scheduled=Observed(states, ran)))]
     assert [finding in text for text in found] == [True] * bool(finding)
 
 
 @pytest.mark.parametrize(("skipped", "lost"), [((20, 50), 0), ((50,), 3)])
-def test_instants_that_share_an_entry_are_in_the_history(skipped, lost):
+def test_scheduled_times_that_share_an_entry_are_in_the_history(skipped, lost):
     status, states = ScheduleStatus(active=JobRun(planned_at={"seconds": 10})), {}
-    for instant in skipped:
-        pass_over(status, JobRun.STATE_SKIPPED, instant, "the run before was still going")
+    for scheduled_time in skipped:
+        pass_over(status, JobRun.STATE_SKIPPED, scheduled_time, "the run before was still going")
     note_history(states, status)
-    assert len(list(instants_lost_or_doubled(Record(scheduled=Observed(states))))) == lost
+    assert len(list(scheduled_times_lost_or_doubled(Record(scheduled=Observed(states))))) == lost
 
 
 @pytest.mark.parametrize(("lines", "count"), [(["a", "Resolved: a", "a"], 0), (["a", "a"], 1), (["Resolved: a"], 1)])

@@ -12,7 +12,7 @@ from flota.v1.types_pb2 import Peer, TaskState, TaskStatus
 from flota.worker.agent.assignments import Assembly, Gap
 from flota.worker.agent.description import generic_resources
 from flota.worker.agent.managers import Managers
-from flota.worker.agent.reporter import PATIENCE, Reporter, Update
+from flota.worker.agent.reporter import TIMEOUT, Reporter, Update
 from tests.unit.worker.node import virtual
 
 PREPARING, READY, RUNNING, FAILED = (
@@ -62,7 +62,7 @@ async def test_a_step_that_lasts_is_told() -> None:
     await asyncio.sleep(0.1)
     reporter.put("a", status(READY))
     await asyncio.sleep(5)
-    assert managing.calls == [(PATIENCE, {"a": READY})]
+    assert managing.calls == [(TIMEOUT, {"a": READY})]
     running.cancel()
 
 
@@ -131,7 +131,7 @@ async def test_it_is_told_again_over_the_next_session() -> None:
 
 
 @virtual
-async def test_what_managers_will_never_take_does_not_stand_in_the_way() -> None:
+async def test_what_managers_will_never_take_does_not_block_others() -> None:
     reporter, managing = Reporter(), Managing()
     managing.errors = [InvalidArgument("no")]
     running = asyncio.create_task(reporter.run(managing.send))

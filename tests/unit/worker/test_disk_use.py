@@ -30,13 +30,13 @@ def test_it_goes_on_where_it_was_and_counts_anew_after_a_while(tmp_path: Path) -
     clock = Clock()
     sizes = {name: fill(tmp_path / name, 10) for name in ("a", "b")}
     use = DiskUse(lambda name: tmp_path / name, clock)
-    assert use.look(["a", "b"]) == {}, "a moment is not enough for ten files"
+    assert use.poll(["a", "b"]) == {}, "a moment is not enough for ten files"
     for _ in range(20):
-        found = dict(use.look(["a", "b", "gone"]))
+        found = dict(use.poll(["a", "b", "gone"]))
     assert found == sizes | {"gone": 0}
     (tmp_path / "a" / "more").write_bytes(b"x" * 50_000)
-    assert use.look(["a"]) == {"a": sizes["a"]}
+    assert use.poll(["a"]) == {"a": sizes["a"]}
     clock.now += disk_use._AGE
     for _ in range(20):
-        found = dict(use.look(["a"]))
+        found = dict(use.poll(["a"]))
     assert found["a"] >= sizes["a"] + 50_000

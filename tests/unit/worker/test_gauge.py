@@ -58,27 +58,27 @@ def test_it_is_measured(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
     gauge = Gauge(tmp_path, lambda: 7, tmp_path)
-    first = gauge.look()
+    first = gauge.poll()
     assert (first.cpu, first.load, first.pids, first.pids_limit, first.containers) == (0, 1.5, 456, 460, 7)
     assert (first.memory_total, first.memory_available) == (1000 << 10, 40 << 10)
     assert 0 < first.disk_available <= first.disk_total
     assert set(gauge.pressures) >= {MEMORY, PIDS}
     (tmp_path / "stat").write_text("cpu  40 0 10 150 0 0 0 0 0 0\n")
-    assert gauge.look().cpu == pytest.approx(0.3)
+    assert gauge.poll().cpu == pytest.approx(0.3)
 
 
 async def test_news_of_the_machine_when_it_gets_short(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     gauge = Gauge(tmp_path)
-    gauge.look()
+    gauge.poll()
     description = Description(lambda: NodeDescription(hostname="one", pressures=gauge.pressures), gauge)
     before = description.current
     short = (*gauge.pressures, DISK) if DISK not in gauge.pressures else ()
 
-    def look() -> NodeUsage:
+    def poll() -> NodeUsage:
         gauge.pressures = short
         return usage()
 
-    monkeypatch.setattr(gauge, "look", look)
+    monkeypatch.setattr(gauge, "poll", poll)
     assert description.usage() == usage()
     assert description.current != before
     assert tuple(description.current.pressures) == short

@@ -35,13 +35,13 @@ from flota.v1.objects_pb2 import NodeDescription
 from flota.v1.types_pb2 import NodeAvailability, NodeRole, Peer, TaskState, TaskStatus
 from flota.worker.agent.description import Description
 from flota.worker.agent.link import Companion, Link, first_connected
-from flota.worker.agent.managers import Managers, Patience
+from flota.worker.agent.managers import Managers, Timeouts
 from flota.worker.agent.membership import Membership, SessionMessages, Taker
 from flota.worker.agent.reporter import Reporter
 from tests.addresses import free_address
 from tests.unit.dispatcher.swarm import DISCONNECTED, DOWN, READY, RUNNING, Swarm, key_of, task
 
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 class Taken:
@@ -65,7 +65,7 @@ class Taken:
         self._news.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             while not condition():
                 self._news.clear()
                 await self._news.wait()
@@ -138,7 +138,7 @@ async def test_it_is_told_what_to_run_and_of_changes(swarm: Swarm) -> None:
 async def test_what_managers_say_reaches_whoever_listens(swarm: Swarm) -> None:
     async with member(swarm) as one:
         words = one.words.all()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             first = await anext(words)
             assert (first.node.id, first.root_ca) == ("w1", swarm.root_pem)
             await swarm.change(
@@ -240,7 +240,7 @@ async def test_leaving_is_said_and_final(swarm: Swarm) -> None:
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         await one.membership.leave()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await one.running
         await swarm.until(lambda: swarm.state("w1") == DOWN)
         assert not one.membership.connected
@@ -250,7 +250,7 @@ async def test_a_restart_is_announced_and_no_new_session_takes_it_back(swarm: Sw
     async with member(swarm) as one:
         await one.taken.until(lambda: one.taken.completes == 1)
         await one.membership.announce_restart()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await one.running
         assert is_restarting(swarm.store.nodes.get("w1"))
 
@@ -261,7 +261,7 @@ async def test_managers_that_answer_nothing_are_tried_beside_the_others(swarm: S
     with socket.create_server(("127.0.0.1", 0)) as mute:
         addresses = [f"127.0.0.1:{mute.getsockname()[1]}", swarm.address]
         link = await first_connected(
-            addresses, lambda address: Link(identity, address, lambda channel: None), PATIENCE, given_up.append
+            addresses, lambda address: Link(identity, address, lambda channel: None), TIMEOUT, given_up.append
         )
         await link.close()
     assert (link.address, given_up) == (swarm.address, [])
@@ -270,7 +270,7 @@ async def test_managers_that_answer_nothing_are_tried_beside_the_others(swarm: S
 async def test_leaving_when_nobody_listens(swarm: Swarm) -> None:
     async with member(swarm, "127.0.0.1:1") as one:
         await one.membership.leave()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await one.running
 
 
@@ -376,38 +376,38 @@ async def test_after_a_gap_it_asks_for_everything_within_the_same_session(tmp_pa
         assert one.membership.connected
 
 
-async def test_a_silent_manager_is_left_and_a_slow_one_is_given_longer(tmp_path: Path) -> None:
+async def test_an_unreachable_manager_is_left_and_a_slow_one_is_given_longer(tmp_path: Path) -> None:
     manager = Slow()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
-        before = one.membership._patience.seconds
+        before = one.membership._timeout.seconds
         await one.taken.until(lambda: one.taken.completes == 2)
         assert manager.resumed[:2] == ["", "s"]
-        assert one.membership._patience.seconds > before
+        assert one.membership._timeout.seconds > before
 
 
 async def test_behind_a_manager_of_an_older_release_it_reports_by_calls(tmp_path: Path) -> None:
     manager = Older()  # type: ignore[abstract]
     async with facing(manager, tmp_path) as one:
         one.reporter.put("t1", TaskStatus(state=RUNNING))
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await manager.updated.wait()
         assert manager.updates == ["t1"]
         assert one.membership.connected
 
 
-def test_patience_grows_with_false_alarms_and_ends_with_the_leader() -> None:
-    patience = Patience()
-    patience.opened("a")
-    first = patience.seconds
-    patience.timed_out()
-    patience.opened("a")
-    assert patience.seconds == 2 * first
-    patience.opened("a")
-    assert patience.seconds == 2 * first
+def test_timeout_grows_with_false_alarms_and_ends_with_the_leader() -> None:
+    timeout_seconds = Timeouts()
+    timeout_seconds.opened("a")
+    first = timeout_seconds.seconds
+    timeout_seconds.timed_out()
+    timeout_seconds.opened("a")
+    assert timeout_seconds.seconds == 2 * first
+    timeout_seconds.opened("a")
+    assert timeout_seconds.seconds == 2 * first
     for _ in range(9):
-        patience.timed_out()
-        patience.opened("a")
-    assert patience.seconds == 8
-    patience.timed_out()
-    patience.opened("b")
-    assert patience.seconds == first
+        timeout_seconds.timed_out()
+        timeout_seconds.opened("a")
+    assert timeout_seconds.seconds == 8
+    timeout_seconds.timed_out()
+    timeout_seconds.opened("b")
+    assert timeout_seconds.seconds == first

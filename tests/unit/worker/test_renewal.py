@@ -23,7 +23,7 @@ from flota.worker.agent.membership import Membership, SessionMessages
 from flota.worker.agent.reporter import Reporter
 from flota.worker.calls.reverse_calls import ReverseCalls
 from flota.worker.logs import LogPublisher, TaskLog
-from tests.unit.dispatcher.swarm import MANAGER, PATIENCE, READY, RUNNING, WORKER, Swarm, task
+from tests.unit.dispatcher.swarm import MANAGER, READY, RUNNING, TIMEOUT, WORKER, Swarm, task
 from tests.unit.logs.conmon import Conmon
 
 
@@ -49,12 +49,12 @@ class Call:
     async def says(self, words: bytes) -> bytes:
         """Its answer to `words`."""
         self._asked.put_nowait(words)
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             return ExecResponse.FromString(await anext(self._answers)).stdout
 
     async def ends(self) -> None:
         self._asked.put_nowait(b"")
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             assert [answer async for answer in self._answers] == []
 
 
@@ -123,7 +123,7 @@ async def test_a_call_goes_on_when_a_session_fails_over_a_connection_that_does_n
         assert await call.says(b"before") == b"before"
         words = node.words.all()
         agent = swarm.agent("w1")
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             former = await anext(words)
             agent.sessions.append(former)
             await agent.end_session()
@@ -134,7 +134,7 @@ async def test_a_call_goes_on_when_a_session_fails_over_a_connection_that_does_n
         assert await another.says(b"another") == b"another"
         await another.ends()
         await call.ends()
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await asyncio.gather(*node.membership._retired)
 
 
@@ -149,7 +149,7 @@ async def test_nobody_who_calls_a_node_or_reads_its_logs_notices(swarm: Swarm, t
         lines, warnings = aiter(LogsStub(person).SubscribeLogs(request)), []
 
         async def line() -> str:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 while True:
                     message = await anext(lines)
                     warnings.extend(message.warnings)
@@ -174,7 +174,7 @@ async def test_nobody_who_calls_a_node_or_reads_its_logs_notices(swarm: Swarm, t
         await another.ends()
         await call.ends()
         assert (set(states), warnings) == ({READY}, [])
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             # Nothing is left of the connection of before.
             await asyncio.gather(*node.membership._retired)
 

@@ -18,9 +18,9 @@ class Alone(Node):
         self.managers = asyncio.Event()
         return replace(super().parts(), managers_take_over=self._take_over)
 
-    async def _take_over(self, task_id, status, patience):
+    async def _take_over(self, task_id, status, timeout_seconds):
         try:
-            return await asyncio.wait_for(self.managers.wait(), patience)
+            return await asyncio.wait_for(self.managers.wait(), timeout_seconds)
         except TimeoutError:
             return False
 
@@ -115,7 +115,7 @@ async def test_the_crash_is_reported_if_it_is_not_restarted(what):
 
 
 @virtual
-async def test_a_task_that_may_have_a_stand_in_is_not_restarted():
+async def test_a_task_that_may_have_a_replacement_task_is_not_restarted():
     node, made = Alone(), task()
     made.set_aside.SetInParent()
     one = await crashed(node, made)

@@ -42,7 +42,7 @@ Find = Callable[[GetImageHoldersRequest], Awaitable[GetImageHoldersResponse]]
 Claim = Callable[[ClaimLayerRequest], Awaitable[ClaimLayerResponse]]
 
 # Seconds without a byte after which this node gives up: when the others fail, and when they are busy.
-_PATIENCE, _LONG_PATIENCE = 15.0, 300.0
+_TIMEOUT, _LONG_TIMEOUT = 15.0, 300.0
 # Seconds for one answer, and between retries.
 _ANSWER_LIMIT = 20.0
 _PAUSE = 0.5
@@ -135,14 +135,14 @@ class Source:
         """The original configuration and the sizes of the layers; for a registry's digest also the manifests that lead
         from it to this image. Raises NodesUnavailable.
         """
-        tries = _Tries(self._id)
+        attempts = _Attempts(self._id)
         while True:
-            holder = await self._holder(tries)
+            holder = await self._holder(attempts)
             try:
                 async with asyncio.timeout(_ANSWER_LIMIT):
                     answer = await self._stub(holder).GetHeldImage(GetHeldImageRequest(id=self._id))
             except (grpc.aio.AioRpcError, TimeoutError) as error:
-                await tries.failed(holder, error)
+                await attempts.failed(holder, error)
                 continue
             by_registry = self._reference.startswith("sha256:") and self._reference != self._id
             # With its manifests, the copy of a pulled image is known as the registry's, and does not hide a newer one.
@@ -155,7 +155,7 @@ class Source:
                 not digest or _leads(answer.manifests, digest, self._id)
             ):
                 return answer
-            await tries.failed(holder, Unavailable("what it gives is another image"))
+            await attempts.failed(holder, Unavailable("what it gives is another image"))
 
     async def layer(self, partial_blobs: PartialBlobs, digest: str, size: int, note: "Note") -> None:
         """Fetch a layer into `partial_blobs`, where the caller holds it. Raises NodesUnavailable, OSError."""
@@ -165,19 +165,19 @@ class Source:
                 partial_blobs.prove(digest)
 
     async def _fetch(self, digest: str, size: int, part: Part, note: "Note") -> None:
-        tries = _Tries(self._id)
+        attempts = _Attempts(self._id)
         while True:
-            holder, before = await self._holder(tries), part.size
+            holder, before = await self._holder(attempts), part.size
             try:
                 await self._read(holder, digest, size, part, note)
                 if part.digest == digest:
                     return
                 await part.empty()
-                await tries.failed(holder, Unavailable(f"layer {digest} is damaged there"))
+                await attempts.failed(holder, Unavailable(f"layer {digest} is damaged there"))
             except (grpc.aio.AioRpcError, TimeoutError) as error:
                 if part.size > before:
-                    tries = _Tries(self._id)
-                await tries.failed(holder, error)
+                    attempts = _Attempts(self._id)
+                await attempts.failed(holder, error)
 
     async def _read(self, holder: Holder, digest: str, size: int, part: Part, note: "Note") -> None:
         """Read the missing rest of a layer, and not a byte more."""
@@ -197,22 +197,22 @@ class Source:
         finally:
             call.cancel()
 
-    async def _holder(self, tries: "_Tries") -> Holder:
+    async def _holder(self, attempts: "_Attempts") -> Holder:
         """A random node that has not failed yet in this round. Raises NodesUnavailable."""
         while True:
-            left = [one for one in self._holders if one.node_id not in tries.passed]
+            left = [one for one in self._holders if one.node_id not in attempts.passed]
             if left:
                 # Random, so that layers are fetched from several nodes.
                 return random.choice(left)
-            if tries.passed:
+            if attempts.passed:
                 # All have failed, perhaps at once.
                 await asyncio.sleep(_PAUSE * random.uniform(0.1, 0.2))
-            tries.passed.clear()
+            attempts.passed.clear()
             # Other nodes may have the image by now.
             found = await self._find(self._reference)
             self._holders = list(found.holders) if found is not None and found.id == self._id else []
             if not self._holders:
-                await tries.failed(None, Unavailable("no node that has it can be reached"))
+                await attempts.failed(None, Unavailable("no node that has it can be reached"))
 
 
 def _leads(manifests: Sequence[bytes], digest: str, image_id: str) -> bool:
@@ -223,7 +223,7 @@ def _leads(manifests: Sequence[bytes], digest: str, image_id: str) -> bool:
     return False
 
 
-class _Tries:
+class _Attempts:
     """The failures since the last byte was received."""
 
     def __init__(self, image_id: str) -> None:
@@ -236,7 +236,7 @@ class _Tries:
         """Note a failure and wait before the next try. Raises NodesUnavailable when the time is up."""
         said = error_from(error) if isinstance(error, grpc.aio.AioRpcError) else error
         busy = isinstance(said, ResourceExhausted)
-        if asyncio.get_running_loop().time() - self._began > (_LONG_PATIENCE if busy else _PATIENCE):
+        if asyncio.get_running_loop().time() - self._began > (_LONG_TIMEOUT if busy else _TIMEOUT):
             where = f"node {holder.node_id} ({holder.address}): " if holder is not None else ""
             words = str(said) or f"no answer within {_ANSWER_LIMIT:g} s"
             raise NodesUnavailable(f"image {self._id} is only on other nodes, which do not serve it: {where}{words}")

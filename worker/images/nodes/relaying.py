@@ -29,7 +29,7 @@ _log = structlog.get_logger("images")
 _SLOW, _NOTHING = 1 << 20, 64 << 10
 # Seconds over which a node's speed is measured. They double whenever the origin was no faster; a node that sends
 # nothing for the last is left.
-_FIRST_WINDOW, _LONGEST_SILENCE = 8.0, 60.0
+_FIRST_WINDOW, _MAX_IDLE_TIME = 8.0, 60.0
 # Seconds for which the origin is tried, and how many times as fast it has to be.
 _TRIAL, _FASTER = 2.0, 2.0
 
@@ -95,7 +95,7 @@ class Relay:
             tried = _size(layer.packed) - before
             # An origin that cannot resume has begun anew.
             is_faster = tried < 0 or (tried >= _NOTHING and tried / _TRIAL > _FASTER * gained / window)
-            if is_faster or (gained < _NOTHING and (failed or window >= _LONGEST_SILENCE)):
+            if is_faster or (gained < _NOTHING and (failed or window >= _MAX_IDLE_TIME)):
                 raise Unavailable(f"it sent {gained} bytes in {window:g} s")
             window *= 2
 

@@ -11,7 +11,7 @@ from flota.worker.images.errors import ImageNotFound, PullRefused, RateLimited, 
 from flota.worker.images.json_documents import from_json
 
 _NOT_THERE = {"manifest_unknown", "name_unknown", "name_invalid", "not_found"}
-# Temporary: trouble at a gateway in front of the registry.
+# Temporary: problem at a gateway in front of the registry.
 _PASSING = {408, 500, 502, 503, 504}
 _LONGEST = 300
 # distribution's message for every failure of its own storage, and the one such failure that is not temporary.
@@ -28,10 +28,10 @@ class TemporaryFailure(RegistryUnavailable):
     """A temporary failure: a retry may succeed. `wait` is the registry's Retry-After in seconds; `silent`: it timed
     out."""
 
-    def __init__(self, message: str, *, wait: float = 0.0, silent: bool = False) -> None:
+    def __init__(self, message: str, *, wait: float = 0.0, unreachable: bool = False) -> None:
         super().__init__(message)
         self.wait = wait
-        self.silent = silent
+        self.silent = unreachable
 
 
 class TooManyRequests(TemporaryFailure, RateLimited):
@@ -77,13 +77,15 @@ class Failures:
             return TemporaryFailure(self._failed(said), wait=wait)
         return self.other(said)
 
-    def trouble(self, error: OSError | http.client.HTTPException | ConnectionFailed, patience: float = 1) -> FlotaError:
-        """The error for a missing or incomplete answer, which was awaited for `patience` times the limit."""
+    def trouble(
+        self, error: OSError | http.client.HTTPException | ConnectionFailed, timeout_seconds: float = 1
+    ) -> FlotaError:
+        """The error for a missing or incomplete answer, which was awaited for `timeout_seconds` times the limit."""
         if isinstance(error, ConnectionFailed):
             return RegistryUnreachable(f"registry {self._host} cannot be reached: {error}")
         if isinstance(error, TimeoutError):
-            waited = self._limit * patience
-            return TemporaryFailure(f"registry {self._host} sends nothing (for {waited:g} s)", silent=True)
+            waited = self._limit * timeout_seconds
+            return TemporaryFailure(f"registry {self._host} sends nothing (for {waited:g} s)", unreachable=True)
         if isinstance(error, ssl.SSLCertVerificationError):
             return self.other(self._certificate(error.verify_message))
         if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | http.client.IncompleteRead):

@@ -16,19 +16,19 @@ from flota.worker.images.registry.partial_blobs import Part
 from flota.worker.images.registry.transport import Answer, Transport
 
 # Tries in a row that may make no progress, and the bytes that count as progress.
-TRIES = 5
+ATTEMPTS = 5
 _SOMETHING = 64 << 10
 # Exponential backoff in seconds, with jitter.
 FIRST_WAIT = 0.2
-_LONGEST_WAIT = 10.0
+_MAX_WAIT = 10.0
 # Backoff in seconds for documents, unless the registry asks for more; they are small, so a retry fetches all of it.
 WAITS = (0.3, 1.0, 2.0)
 # Seconds of a Retry-After that a pull waits for: the user is told of a longer rate limit at once.
-LONGEST_RETRY_AFTER = 3.0
+MAX_RETRY_AFTER = 3.0
 # Seconds after which a layer or a push is tried again, whatever Retry-After says.
-LONGEST_PAUSE = 30.0
+MAX_PAUSE = 30.0
 # A cache may fetch or scan a whole layer before it sends the first byte: that may take this many times the limit.
-_PATIENCE = 30
+_TIMEOUT_FACTOR = 30
 # Seconds between progress reports.
 _TELL_EVERY = 0.1
 _RANGE = re.compile(r"bytes (\d+)-\d+/(?:\d+|\*)")
@@ -66,15 +66,15 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
             note(0, "What had come is damaged, beginning anew")
         except (TemporaryFailure, RegistryUnreachable) as error:
             failed = 1 if part.size - before >= _SOMETHING else failed + 1
-            silent = isinstance(error, TemporaryFailure) and error.silent
-            if failed > TRIES or (silent and part.size <= before):
+            unreachable = isinstance(error, TemporaryFailure) and error.silent
+            if failed > ATTEMPTS or (unreachable and part.size <= before):
                 raise
             mixed = part.size > 0
             wait = error.wait if isinstance(error, TemporaryFailure) else 0.0
-            if isinstance(error, RateLimited) and wait > LONGEST_RETRY_AFTER:
+            if isinstance(error, RateLimited) and wait > MAX_RETRY_AFTER:
                 raise
-            wait = min(wait, LONGEST_PAUSE)
-            wait = max(wait, min(FIRST_WAIT * 2 ** (failed - 1), _LONGEST_WAIT) * random.uniform(0.5, 1.0))
+            wait = min(wait, MAX_PAUSE)
+            wait = max(wait, min(FIRST_WAIT * 2 ** (failed - 1), _MAX_WAIT) * random.uniform(0.5, 1.0))
             note(part.size, f"Retrying at {part.size / 1e6:.1f} MB in {wait:.1f} s")
             await asyncio.sleep(wait)
 
@@ -82,7 +82,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
 async def _read(transport: Transport, digest: str, size: int, part: Part, note: Note) -> None:
     """One request, from the end of the file on. Raises TemporaryFailure and what `fetch` does."""
     headers = {"Range": f"bytes={part.size}-"} if part.size else {}
-    async with transport.get(f"blobs/{digest}", headers, also=(416,), patience=_PATIENCE) as answer:
+    async with transport.get(f"blobs/{digest}", headers, also=(416,), timeout_seconds=_TIMEOUT_FACTOR) as answer:
         if part.size and (answer.status != 206 or not _begins_at(answer, part.size)):
             again = answer.status == 416 or answer.status == 206
             await part.empty()
@@ -99,15 +99,15 @@ async def _read(transport: Transport, digest: str, size: int, part: Part, note: 
 async def _append(answer: Answer, size: int, part: Part, note: Note) -> None:
     """Raises TemporaryFailure, OSError (the file)."""
     loop = asyncio.get_running_loop()
-    trouble: OSError | None = None
+    problem: OSError | None = None
     told = time.monotonic()
 
     def take(data: bytes) -> bool:
-        nonlocal trouble, told
+        nonlocal problem, told
         try:
             part.append(data)
         except OSError as error:
-            trouble = error
+            problem = error
             return False
         now = time.monotonic()
         if now - told >= _TELL_EVERY:
@@ -117,8 +117,8 @@ async def _append(answer: Answer, size: int, part: Part, note: Note) -> None:
         return not size or part.size <= size
 
     await answer.into(take)
-    if trouble is not None:
-        raise trouble
+    if problem is not None:
+        raise problem
     note(part.size, "")
 
 

@@ -21,7 +21,7 @@ from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.transport import Transport
 
 _PIECE = 256 << 10
-_LONGEST_WAIT = 10.0
+_MAX_WAIT = 10.0
 # Statuses for "not found", or for "not supported".
 _NOT_TOLD = (400, 403, 404, 405)
 _BYTES = "application/octet-stream"
@@ -77,11 +77,11 @@ class Destination:
                     await self._send(blob, note)
                 return
             except (TemporaryFailure, RegistryUnreachable) as error:
-                silent = isinstance(error, TemporaryFailure) and error.silent
-                if failed >= fetching.TRIES or silent:
+                unreachable = isinstance(error, TemporaryFailure) and error.silent
+                if failed >= fetching.ATTEMPTS or unreachable:
                     raise
-                wait = min(error.wait, fetching.LONGEST_PAUSE) if isinstance(error, TemporaryFailure) else 0.0
-                pause = min(fetching.FIRST_WAIT * 2**failed, _LONGEST_WAIT) * random.uniform(0.5, 1.0)
+                wait = min(error.wait, fetching.MAX_PAUSE) if isinstance(error, TemporaryFailure) else 0.0
+                pause = min(fetching.FIRST_WAIT * 2**failed, _MAX_WAIT) * random.uniform(0.5, 1.0)
                 note(0, f"Retrying in {max(wait, pause):.1f} s")
                 await asyncio.sleep(max(wait, pause))
 
@@ -95,7 +95,7 @@ class Destination:
             except TemporaryFailure as error:
                 if wait is None or error.silent:
                     raise
-                await asyncio.sleep(max(wait, min(error.wait, fetching.LONGEST_PAUSE)))
+                await asyncio.sleep(max(wait, min(error.wait, fetching.MAX_PAUSE)))
 
     async def _send(self, blob: Blob, note: Note) -> None:
         async with self._transport.request("POST", "blobs/uploads/", {"Content-Length": "0"}) as answer:
@@ -103,10 +103,10 @@ class Destination:
                 raise self._failures.other(f"status {answer.status}, and not a word where a layer is to go")
             address = urljoin(answer.url, answer.header("Location"))
         loop = asyncio.get_running_loop()
-        trouble: OSError | None = None
+        problem: OSError | None = None
 
         def parts() -> Iterator[bytes]:
-            nonlocal trouble
+            nonlocal problem
             try:
                 with blob.open() as file:
                     sent = 0
@@ -115,7 +115,7 @@ class Destination:
                         sent += len(part)
                         loop.call_soon_threadsafe(note, sent, "")
             except OSError as error:
-                trouble = error
+                problem = error
                 raise
 
         named = f"{address}{'&' if '?' in address else '?'}digest={quote(blob.digest)}"
@@ -124,6 +124,6 @@ class Destination:
             async with self._transport.request("PUT", named, headers, parts):
                 pass
         except FlotaError:
-            if trouble is not None:
-                raise trouble from None
+            if problem is not None:
+                raise problem from None
             raise

@@ -17,17 +17,17 @@ from flota.worker.images.credentials import Credentials
 from flota.worker.images.errors import BadImage, ImageNotFound, RateLimited, RegistryUnreachable
 from flota.worker.images.registry.configuration import Endpoint
 from flota.worker.images.registry.failures import Failures, TemporaryFailure
-from flota.worker.images.registry.fetching import LONGEST_RETRY_AFTER, WAITS, Note, fetch
+from flota.worker.images.registry.fetching import MAX_RETRY_AFTER, WAITS, Note, fetch
 from flota.worker.images.registry.mirror_logins import login_for
 from flota.worker.images.registry.partial_blobs import PartialBlobs
 from flota.worker.images.registry.transport import Transport
 
 _log = structlog.get_logger("images")
 _LARGEST_DOCUMENT = 16 << 20
-_MOST_TAGS = 10_000
+_MAX_TAGS = 10_000
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 # A registry that is a cache may take this many times the limit for a document; a mirror that does is passed over.
-_PATIENCE = 5
+_TIMEOUT_FACTOR = 5
 _MANIFESTS = ", ".join(
     (
         "application/vnd.oci.image.manifest.v1+json",
@@ -96,7 +96,7 @@ class Repository:
 
     async def tags(self) -> list[str]:
         """All tags. Raises BadImage, and like `manifest`."""
-        data = await self._first(lambda transport: self._document(transport, f"tags/list?n={_MOST_TAGS}", {}))
+        data = await self._first(lambda transport: self._document(transport, f"tags/list?n={_MAX_TAGS}", {}))
         try:
             tags = json.loads(data)["tags"] or []
         except (ValueError, KeyError, TypeError):
@@ -152,8 +152,8 @@ class Repository:
     async def _known(self, digest: str) -> bytes:
         return await asyncio.to_thread(self._stored, digest) if self._is_admitted else b""
 
-    def _patience(self, transport: Transport) -> float:
-        return _PATIENCE if transport is self._open.get(self._endpoints[-1]) else 1
+    def _timeout(self, transport: Transport) -> float:
+        return _TIMEOUT_FACTOR if transport is self._open.get(self._endpoints[-1]) else 1
 
     async def _head(self, transport: Transport, path: str) -> str:
         """The digest that the registry names for a manifest; empty if it does not: GET then says why, or works.
@@ -161,8 +161,8 @@ class Repository:
         Raises RegistryUnavailable if there is no answer.
         """
         try:
-            headers, patience = {"Accept": _MANIFESTS}, self._patience(transport)
-            async with transport.request("HEAD", path, headers, patience=patience) as answer:
+            headers, timeout_seconds = {"Accept": _MANIFESTS}, self._timeout(transport)
+            async with transport.request("HEAD", path, headers, timeout_seconds=timeout_seconds) as answer:
                 digest = answer.header("Docker-Content-Digest").strip()
                 return digest if answer.status == 200 and _DIGEST.fullmatch(digest) else ""
         except FlotaError as error:
@@ -176,13 +176,11 @@ class Repository:
         waited = 0.0
         for wait in (*WAITS, None):
             try:
-                async with transport.get(path, headers, patience=self._patience(transport)) as answer:
+                async with transport.get(path, headers, timeout_seconds=self._timeout(transport)) as answer:
                     return await answer.document(largest)
             except TemporaryFailure as error:
                 # A limit that outlasts a short wait is reported, not waited for.
-                is_lasting = waited + error.wait > LONGEST_RETRY_AFTER or (
-                    isinstance(error, RateLimited) and waited > 1
-                )
+                is_lasting = waited + error.wait > MAX_RETRY_AFTER or (isinstance(error, RateLimited) and waited > 1)
                 if wait is None or error.silent or is_lasting:
                     raise
                 waited += max(wait, error.wait)

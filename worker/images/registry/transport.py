@@ -30,9 +30,9 @@ from flota.worker.images.registry.failures import ConnectionFailed, Failures
 from flota.worker.images.registry.proxies import port
 from flota.worker.images.registry.trust import contexts
 
-_MOST_REDIRECTS = 10
-_MOST_ANSWERS = 4
-_LONGEST_REFUSAL = 64 << 10
+_MAX_REDIRECTS = 10
+_MAX_ANSWERS = 4
+_MAX_REFUSAL = 64 << 10
 _LARGEST_TOKEN = 1 << 20
 _REDIRECTS = (301, 302, 303, 307, 308)
 # Redirects that keep method and body.
@@ -40,10 +40,10 @@ _REPEATED = (307, 308)
 # Of gateways that check a client's certificate after the handshake.
 _WRONG_CERTIFICATE = (400, 403, 495, 496)
 # Longest Retry-After that is respected, in seconds.
-_LONGEST_WAIT = 7 * 86_400.0
+_MAX_WAIT = 7 * 86_400.0
 # No transfer compression: digests are of the blob's own bytes.
 _HEADERS = {"Accept-Encoding": "identity", "User-Agent": "flota"}
-_TROUBLES = (OSError, http.client.HTTPException, ConnectionFailed)
+_ERRORS = (OSError, http.client.HTTPException, ConnectionFailed)
 # Scheme, host and port.
 _Origin = tuple[str, str, int]
 
@@ -74,7 +74,7 @@ class Answer:
         """
         try:
             await self._exchange.read(take)
-        except _TROUBLES as error:
+        except _ERRORS as error:
             raise self._failures.trouble(error) from None
 
     async def document(self, largest: int) -> bytes:
@@ -131,10 +131,10 @@ class Transport:
         self._connections.close()
 
     def get(
-        self, path: str, headers: Mapping[str, str], *, also: Collection[int] = (), patience: float = 1
+        self, path: str, headers: Mapping[str, str], *, also: Collection[int] = (), timeout_seconds: float = 1
     ) -> AbstractAsyncContextManager[Answer]:
         """GET a path below v2/NAME/; see `request`."""
-        return self.request("GET", path, headers, also=also, patience=patience)
+        return self.request("GET", path, headers, also=also, timeout_seconds=timeout_seconds)
 
     @asynccontextmanager
     async def request(
@@ -145,19 +145,19 @@ class Transport:
         body: Body = None,
         *,
         also: Collection[int] = (),
-        patience: float = 1,
+        timeout_seconds: float = 1,
     ) -> AsyncIterator[Answer]:
         """Send a request to a path below v2/NAME/, or to a URL from an earlier response. Statuses from 400 on are
-        errors, except those in `also`. The first byte of the content may take `patience` times the limit.
+        errors, except those in `also`. The first byte of the content may take `timeout_seconds` times the limit.
 
         Raises ImageNotFound (a manifest), PullRefused, RegistryUnavailable.
         """
         base = await self._opened()
         url = path if "://" in path else f"{base}/v2/{self._endpoint.path}/{path}"
         said = b""
-        for _ in range(_MOST_ANSWERS):
+        for _ in range(_MAX_ANSWERS):
             used = {origin: await one.value() for origin, one in list(self._authorizations.items())}
-            async with self._following(method, url, headers, body, used, patience) as answer:
+            async with self._following(method, url, headers, body, used, timeout_seconds) as answer:
                 if answer.status == 401:
                     said, origin = await self._refusal(answer), _origin(urlsplit(answer.url))
                     asked = challenges.parse(answer.headers("WWW-Authenticate"))
@@ -244,7 +244,7 @@ class Transport:
         headers: Mapping[str, str],
         body: Body,
         authorizations: Mapping[_Origin, str],
-        patience: float = 1,
+        timeout_seconds: float = 1,
         *,
         secret_body: bool = False,
     ) -> AsyncIterator[Answer]:
@@ -253,13 +253,13 @@ class Transport:
         `secret_body`: only to the origins of `authorizations`.
         """
         redirects = _REDIRECTS if method in ("GET", "HEAD") else _REPEATED
-        for _ in range(_MOST_REDIRECTS):
+        for _ in range(_MAX_REDIRECTS):
             where = _split(url)
             if secret_body and where is not None and _origin(where) not in authorizations:
                 raise self.failures.other(f"its server of tokens redirects the identity token to {where.hostname}")
             authorization = authorizations.get(_origin(where), "") if where is not None else ""
             shown = {"Authorization": authorization} if authorization else {}
-            async with self._request(method, url, {**headers, **shown}, body, patience) as answer:
+            async with self._request(method, url, {**headers, **shown}, body, timeout_seconds) as answer:
                 location = answer.header("Location")
                 if answer.status not in redirects or not location:
                     yield answer
@@ -275,16 +275,16 @@ class Transport:
 
     @asynccontextmanager
     async def _request(
-        self, method: str, url: str, headers: Mapping[str, str], body: Body = None, patience: float = 1
+        self, method: str, url: str, headers: Mapping[str, str], body: Body = None, timeout_seconds: float = 1
     ) -> AsyncIterator[Answer]:
         """Raises RegistryUnavailable."""
         where = _split(url)
         if where is None:
             raise self.failures.other(f"it leads to {url[:200]!r}, which is no address of http or https")
         try:
-            exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body, patience)
-        except _TROUBLES as error:
-            raise self.failures.trouble(error, patience) from None
+            exchange = await self._connections.ask(method, where, {**_HEADERS, **headers}, body, timeout_seconds)
+        except _ERRORS as error:
+            raise self.failures.trouble(error, timeout_seconds) from None
         try:
             yield Answer(exchange, url, self.failures)
         finally:
@@ -297,7 +297,7 @@ class Transport:
         def take(part: bytes) -> bool:
             # Read a short body to its end, so that the connection can be reused.
             said.extend(part)
-            return len(said) < _LONGEST_REFUSAL
+            return len(said) < _MAX_REFUSAL
 
         with suppress(FlotaError):
             await answer.into(take)
@@ -351,5 +351,5 @@ def _wait(answer: Answer) -> float:
     text = answer.header("Retry-After").strip()
     with suppress(ValueError, OverflowError):
         seconds = float(text) if text.isdigit() else parsedate_to_datetime(text).timestamp() - time.time()
-        return max(0.0, min(seconds, _LONGEST_WAIT))
+        return max(0.0, min(seconds, _MAX_WAIT))
     return 0.0

@@ -21,9 +21,9 @@ from flota.worker.logs.shipping.syslog import Syslog
 
 _log = structlog.get_logger("logs")
 # Bytes of one group, about; seconds for which lines are gathered, and between attempts.
-_MOST = 512 << 10
+_MAX_BYTES = 512 << 10
 _GATHERED = 0.1
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.25, 30.0
+_FIRST_PAUSE, _MAX_PAUSE = 0.25, 30.0
 
 
 class Collector(Protocol):
@@ -103,7 +103,7 @@ class Destination:
                 _log.exception("shipping logs failed with an internal error, retrying", driver=self._order.driver)
                 for source in self.sources.values():
                     source.again()
-                await self._pause(_LONGEST_PAUSE)
+                await self._pause(_MAX_PAUSE)
 
     async def _work(self) -> None:
         try:
@@ -131,10 +131,10 @@ class Destination:
         for name, source in list(self.sources.items()):
             if not source.news:
                 continue
-            if size >= _MOST:
+            if size >= _MAX_BYTES:
                 break
             self.sources[name] = self.sources.pop(name)
-            lines = self._lines(source, _MOST - size)
+            lines = self._lines(source, _MAX_BYTES - size)
             read.append((source, lines))
             size += sum(len(line.text) for line in lines)
         return read
@@ -182,7 +182,7 @@ class Destination:
                 if self._stopping.is_set():
                     return False
                 await self._pause(pause * random.uniform(0.5, 1))
-                pause = min(2 * pause, _LONGEST_PAUSE)
+                pause = min(2 * pause, _MAX_PAUSE)
                 continue
             break
         if since:

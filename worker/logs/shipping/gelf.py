@@ -20,7 +20,7 @@ _MILLION = 1_000_000
 _DATAGRAM = 1420
 _MAGIC = b"\x1e\x0f"
 _HEAD = 12
-_MOST_CHUNKS = 128
+_MAX_CHUNKS = 128
 
 
 class Gelf:
@@ -62,7 +62,7 @@ class Gelf:
             yield message
             return
         size = _DATAGRAM - _HEAD
-        chunks = [message[at : at + size] for at in range(0, len(message), size)][:_MOST_CHUNKS]
+        chunks = [message[at : at + size] for at in range(0, len(message), size)][:_MAX_CHUNKS]
         name = os.urandom(8)
         for number, chunk in enumerate(chunks):
             yield _MAGIC + name + bytes((number, len(chunks))) + chunk

@@ -4,7 +4,7 @@
     SHIPPING/ID/log…                         what a container that has gone still had to say
 
 What a container that is removed had left to send moves there, and goes when it has arrived, or when there is more of it
-than MOST_LEFT: then the oldest is dropped. The thread starts with the first log to send.
+than MAX_LEFT: then the oldest is dropped. The thread starts with the first log to send.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from flota.worker.logs.shipping.reading import Spool
 
 _log = structlog.get_logger("logs")
 # Bytes that containers which have gone may leave here.
-MOST_LEFT = 1 << 30
+MAX_LEFT = 1 << 30
 _LOG = "log"
 # Seconds for what is on its way when the worker stops.
 _GRACE = 1.0
@@ -259,7 +259,7 @@ class _ShippingLoop:
     def _make_room(self) -> None:
         left = {name: _size(self._directory / name) for name in _left(self._directory)}
         for name in sorted(left, key=lambda one: (self._directory / one).stat().st_mtime):
-            if sum(left.values()) <= MOST_LEFT:
+            if sum(left.values()) <= MAX_LEFT:
                 return
             _log.warning("buffer for log collectors is full: dropping logs of a removed container", container=name)
             del left[name]

@@ -104,8 +104,8 @@ class BackupServicer(backups_pb2_grpc.NodeBackupsServicer):
                         snapshot.time.GetCurrentTime()
                 if not plan.live:
                     await repository.save(work / data.name, snapshot, request.scheduled_by)
-            trouble = await repository.tend(plan, snapshot, request.scheduled_by, request.check)
-        made.error = made.error or trouble
+            problem = await repository.tend(plan, snapshot, request.scheduled_by, request.check)
+        made.error = made.error or problem
         return made
 
     async def ListSnapshots(self, request: BackupRepository, context: Any) -> ListBackupsResponse:

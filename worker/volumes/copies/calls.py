@@ -12,7 +12,7 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, InvalidArgument
 from flota.v1.node_reach import WayTo, as_advertised
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_rounds_pb2 import RoundOutcome, RoundRequest, SetAsideRequest, SetAsideResponse
-from flota.worker.volumes.copies.snapshots import NoState, Shadow, Shadows
+from flota.worker.volumes.copies.snapshots import NoState, Snapshot, Snapshots
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import sessions
 from flota.worker.volumes.transfer.calls import as_api_errors
@@ -34,11 +34,11 @@ class RoundCalls:
     """Calls raise FlotaError."""
 
     def __init__(
-        self, copies: Copies, shadows: Shadows, identity: Callable[[], Identity], way_to: WayTo = as_advertised
+        self, copies: Copies, snapshots: Snapshots, identity: Callable[[], Identity], way_to: WayTo = as_advertised
     ) -> None:
         self._way_to = way_to
         self._copies = copies
-        self._shadows = shadows
+        self._snapshots = snapshots
         self._identity = identity
 
     async def CopyVolumes(self, requests: AsyncIterator[RoundRequest], context: Any) -> AsyncIterator[RoundOutcome]:
@@ -55,23 +55,23 @@ class RoundCalls:
                 peer.host = self._way_to(peer.node_id, peer.host)
             rate = request.bytes_per_second
             async with AsyncExitStack() as stack:
-                shadow = await stack.enter_async_context(self._shadows.kept([one.name for one in request.volumes]))
+                snapshot = await stack.enter_async_context(self._snapshots.kept([one.name for one in request.volumes]))
                 senders = {
                     target.node_id: [
                         await stack.enter_async_context(sessions.sending(self._identity(), path, peer, rate))
-                        for path, peer in zip(shadow.paths, target.peers, strict=True)
+                        for path, peer in zip(snapshot.paths, target.peers, strict=True)
                     ]
                     for target in request.targets
                 }
                 while request is not None:
-                    yield await self._round(request, shadow, senders)
+                    yield await self._round(request, snapshot, senders)
                     request = await anext(requests, None)
 
     async def _round(
-        self, request: RoundRequest, shadow: Shadow, senders: dict[str, list[sessions.Sender]]
+        self, request: RoundRequest, snapshot: Snapshot, senders: dict[str, list[sessions.Sender]]
     ) -> RoundOutcome:
         try:
-            await self._shadows.renew(shadow, request.pause_seconds)
+            await self._snapshots.renew(snapshot, request.pause_seconds)
         except NoState as error:
             return RoundOutcome(no_state=str(error))
         for volume in request.volumes:

@@ -1,6 +1,6 @@
 """Freezes containers for a limited time. Blocks.
 
-Three parties end a freeze, so that any two may die: this process, each container's keeper at the deadline
+Three parties end a freeze, so that any two may die: this process, each container's watchdog at the deadline
 (runtime/watchdog_program.py), and the worker when this process has ended.
 """
 

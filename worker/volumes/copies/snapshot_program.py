@@ -1,4 +1,4 @@
-"""The helper process that takes crash-consistent states of volumes into their shadows.
+"""The helper process that takes crash-consistent states of volumes into their snapshots.
 
 For each state: passes while the writers run; then a freeze, and a last pass that reads only what has changed since.
 A pass that outlasts the budget goes on after the thaw: it gives no state, but leaves less for the next one.
@@ -13,12 +13,12 @@ from flota.worker.volumes.transfer import helper
 from flota.worker.volumes.transfer.helper import Order
 from flota.worker.volumes.transfer.mirror import Mirror
 
-_MOST_PASSES = 3
+_MAX_PASSES = 3
 
 
 def main(next_order: Callable[[], Order]) -> None:
-    """The first order names sources and shadows. Then two orders make a state: its budget, and whom to freeze."""
-    mirrors = [Mirror(Path(source), Path(shadow)) for source, shadow in next_order()["volumes"]]
+    """The first order names sources and snapshots. Then two orders make a state: its budget, and whom to freeze."""
+    mirrors = [Mirror(Path(source), Path(snapshot)) for source, snapshot in next_order()["volumes"]]
     while True:
         budget = next_order()["budget"]
         _catch_up(mirrors, budget)
@@ -39,7 +39,7 @@ def main(next_order: Callable[[], Order]) -> None:
 
 def _catch_up(mirrors: list[Mirror], budget: float) -> None:
     """Until a pass is so short that little can have changed meanwhile."""
-    for _ in range(_MOST_PASSES):
+    for _ in range(_MAX_PASSES):
         began = time.monotonic()
         for mirror in mirrors:
             mirror.run(settle=True)

@@ -1,6 +1,6 @@
 """Takes crash-consistent states of this node's volumes into local directories, with a short freeze of their writers.
 
-Shadows are kept in STATE/volumes/.shadows, on the volumes' file system, where reflinks can work.
+Shadows are kept in STATE/volumes/.snapshots, on the volumes' file system, where reflinks can work.
 """
 
 import asyncio
@@ -15,11 +15,11 @@ from flota.rpc.errors import FailedPrecondition, Unavailable
 from flota.worker import metrics
 from flota.worker.runtime import mounts
 from flota.worker.runtime.container import ContainerError
-from flota.worker.runtime.watchdogs import Keepers
+from flota.worker.runtime.watchdogs import Watchdogs
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer.sessions import Helper
 
-# Seconds for which a shadow outlives its use: the next leader goes on with it.
+# Seconds for which a snapshot outlives its use: the next leader goes on with it.
 _LINGER = 60.0
 
 
@@ -31,14 +31,14 @@ class Containers(Protocol):
     """worker/runtime."""
 
     volumes: Volumes
-    keepers: Keepers
+    watchdogs: Watchdogs
 
     def runs(self, container_id: str) -> bool: ...
     def is_paused(self, container_id: str) -> bool: ...
     def resting(self, container_ids: Sequence[str]) -> AbstractContextManager[None]: ...
 
 
-class Shadow:
+class Snapshot:
     """The helper process that keeps `paths` like the volumes `names`. Raises OSError."""
 
     def __init__(self, volumes: Volumes, names: Sequence[str], paths: Sequence[Path]) -> None:
@@ -61,7 +61,7 @@ class Shadow:
             await to_the_end(self.helper.close())
 
 
-class Shadows:
+class Snapshots:
     """`start` it, and `stop` it. `only_reads(container, volume)` spares a container the freeze."""
 
     def __init__(self, containers: Containers, only_reads: Callable[[str, str], bool]) -> None:
@@ -71,11 +71,11 @@ class Shadows:
         self._only_reads = only_reads
         # One freeze at a time: a container may write to the volumes of two.
         self._freezing = asyncio.Lock()
-        self._idle: dict[tuple[str, ...], tuple[Shadow, asyncio.TimerHandle]] = {}
+        self._idle: dict[tuple[str, ...], tuple[Snapshot, asyncio.TimerHandle]] = {}
         self._deleting: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
-        """Delete the shadows of earlier workers, in the background."""
+        """Delete the snapshots of earlier workers, in the background."""
         if self._directory.exists():
             for path in self._directory.iterdir():
                 self._discard(path)
@@ -83,63 +83,63 @@ class Shadows:
     async def stop(self) -> None:
         """End the helper processes."""
         idle, self._idle = self._idle, {}
-        for shadow, timer in idle.values():
+        for snapshot, timer in idle.values():
             timer.cancel()
-            await shadow.close()
+            await snapshot.close()
         await cancel(*self._deleting)
 
     async def take(self, name: str, into: Path, budget: float) -> None:
         """One state of a volume, into a new or empty directory of the caller's. Raises as `renew` does."""
-        shadow = Shadow(self._volumes, [name], [into])
+        snapshot = Snapshot(self._volumes, [name], [into])
         try:
-            await self.renew(shadow, budget)
+            await self.renew(snapshot, budget)
         finally:
-            await shadow.close()
+            await snapshot.close()
 
     @asynccontextmanager
-    async def kept(self, names: Sequence[str]) -> AsyncIterator[Shadow]:
-        """A shadow of the volumes for the caller alone, to `renew` again and again. Raises OSError."""
+    async def kept(self, names: Sequence[str]) -> AsyncIterator[Snapshot]:
+        """A snapshot of the volumes for the caller alone, to `renew` again and again. Raises OSError."""
         if (idle := self._idle.pop(tuple(names), None)) is not None:
-            shadow, timer = idle
+            snapshot, timer = idle
             timer.cancel()
         else:
             place = self._directory / secrets.token_hex(8)
-            shadow = Shadow(self._volumes, names, [place / name for name in names])
+            snapshot = Snapshot(self._volumes, names, [place / name for name in names])
         try:
-            yield shadow
+            yield snapshot
         finally:
-            if shadow.is_usable and shadow.names not in self._idle:
-                timer = asyncio.get_running_loop().call_later(_LINGER, self._expire, shadow.names)
-                self._idle[shadow.names] = shadow, timer
+            if snapshot.is_usable and snapshot.names not in self._idle:
+                timer = asyncio.get_running_loop().call_later(_LINGER, self._expire, snapshot.names)
+                self._idle[snapshot.names] = snapshot, timer
             else:
-                self._discard(shadow.paths[0].parent, shadow)
+                self._discard(snapshot.paths[0].parent, snapshot)
 
     def _expire(self, names: tuple[str, ...]) -> None:
-        shadow, _ = self._idle.pop(names)
-        self._discard(shadow.paths[0].parent, shadow)
+        snapshot, _ = self._idle.pop(names)
+        self._discard(snapshot.paths[0].parent, snapshot)
 
-    def _discard(self, place: Path, shadow: Shadow | None = None) -> None:
+    def _discard(self, place: Path, snapshot: Snapshot | None = None) -> None:
         async def delete() -> None:
-            if shadow is not None:
-                await shadow.close()
+            if snapshot is not None:
+                await snapshot.close()
             await asyncio.to_thread(mounts.delete, place)
 
         task = asyncio.create_task(delete(), name="deleting a shadow")
         self._deleting.add(task)
         task.add_done_callback(self._deleting.discard)
 
-    async def renew(self, shadow: Shadow, budget: float) -> None:
-        """Give the shadow the volumes' state of one moment during the call. Writers stand still for `budget` at most.
+    async def renew(self, snapshot: Snapshot, budget: float) -> None:
+        """Give the snapshot the volumes' state of one moment during the call. Writers stand still for `budget` at most.
 
-        Raises NoState; or Unavailable, OSError, after which the shadow is of no further use.
+        Raises NoState; or Unavailable, OSError, after which the snapshot is of no further use.
         """
         try:
-            shadow.helper.order(budget=budget)
-            await shadow.answer()
-            await self._last_pass(shadow)
-            done = await shadow.answer()
+            snapshot.helper.order(budget=budget)
+            await snapshot.answer()
+            await self._last_pass(snapshot)
+            done = await snapshot.answer()
         except BaseException:
-            await shadow.close()
+            await snapshot.close()
             raise
         metrics.VOLUME_PAUSE.observe(done["seconds"])
         if not done["frozen"]:
@@ -148,27 +148,27 @@ class Shadows:
             advice = "" if done["clones"] else ", or keep volumes on XFS or btrfs"
             raise NoState(f"the files that changed could not be copied in a pause of {budget:g} s: raise pause{advice}")
 
-    async def _last_pass(self, shadow: Shadow) -> None:
+    async def _last_pass(self, snapshot: Snapshot) -> None:
         """Returns when the writers run again. Meanwhile no container gets the volumes, or is started with them."""
         containers = self._containers
         async with AsyncExitStack() as stack:
-            for name in sorted(shadow.names):
+            for name in sorted(snapshot.names):
                 await stack.enter_async_context(self._volumes.lock(name))
             await stack.enter_async_context(self._freezing)
-            users = ((user, name) for name in shadow.names for user in self._volumes.users(name))
+            users = ((user, name) for name in snapshot.names for user in self._volumes.users(name))
             writers = sorted({user for user, name in users if not self._only_reads(user, name)})
             stack.enter_context(containers.resting(writers))
             frozen = []
             for writer in filter(containers.runs, writers):
                 try:
-                    one = await containers.keepers.freezable(writer)
+                    one = await containers.watchdogs.freezable(writer)
                 except ContainerError as error:
                     raise Unavailable(str(error)) from None
                 frozen.append((one.group, "" if containers.is_paused(writer) else one.deadline_file))
-                stack.callback(containers.keepers.end_freeze, writer)
-            shadow.helper.order(containers=frozen)
+                stack.callback(containers.watchdogs.end_freeze, writer)
+            snapshot.helper.order(containers=frozen)
             try:
-                await shadow.answer()
+                await snapshot.answer()
             except BaseException:
-                await shadow.close()
+                await snapshot.close()
                 raise

@@ -30,7 +30,7 @@ from flota.worker.volumes.transfer.tree import ROOT, TransferError
 _PAGE = 4096
 _WRITEBACK_EVERY = 16 << 20
 # With more changed paths, one sync of the file system is quicker than one of each.
-_MOST_SYNCED_ALONE = 200
+_MAX_SYNCED_ALONE = 200
 _FILE = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -266,7 +266,7 @@ class Applier:
     def _note_unsynced(self, path: str) -> None:
         if self._unsynced is not None:
             self._unsynced.add(path)
-            if len(self._unsynced) > _MOST_SYNCED_ALONE:
+            if len(self._unsynced) > _MAX_SYNCED_ALONE:
                 self._unsynced = None
 
 

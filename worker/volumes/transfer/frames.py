@@ -27,7 +27,7 @@ SEED, ENTRY, BLOCKS, DONE, FAILED = 12, 13, 14, 15, 16
 
 # Kind, bytes of path and data, number: 128 bits, as nanoseconds of far years need more than 64.
 _HEADER = struct.Struct("<BIIqQ")
-_LONGEST_PATH, LARGEST_DATA = 1 << 20, 16 << 20
+_MAX_PATH, LARGEST_DATA = 1 << 20, 16 << 20
 _LOW = (1 << 64) - 1
 
 
@@ -57,7 +57,7 @@ def header(change: Change) -> bytes:
 def read(stream: Readable) -> Change:
     """The next frame. Raises EOFError, TransferError, OSError."""
     kind, path_size, data_size, high, low = _HEADER.unpack(_exactly(stream, _HEADER.size))
-    if path_size > _LONGEST_PATH or data_size > LARGEST_DATA:
+    if path_size > _MAX_PATH or data_size > LARGEST_DATA:
         raise TransferError(f"a file's path or attributes are too large ({path_size} and {data_size} bytes)")
     path = os.fsdecode(_exactly(stream, path_size)) if path_size else ""
     return Change(kind, path, high << 64 | low, _exactly(stream, data_size) if data_size else b"")

@@ -1,7 +1,7 @@
-"""Keeps a local directory, the shadow, like a volume. Blocks.
+"""Keeps a local directory, the snapshot, like a volume. Blocks.
 
 Where the file system has reflinks (XFS, btrfs), a changed file is cloned: that reads nothing, and shares its disk
-space. Elsewhere it is read, and the blocks that differ are written. A shadow is never synced: it does not outlive
+space. Elsewhere it is read, and the blocks that differ are written. A snapshot is never synced: it does not outlive
 its process.
 """
 
@@ -69,25 +69,25 @@ class _CloningDiffer(Differ):
 
 
 class Mirror:
-    """`shadow` is created, or is empty. Methods raise TransferError, OSError; then it is of no further use."""
+    """`snapshot` is created, or is empty. Methods raise TransferError, OSError; then it is of no further use."""
 
-    def __init__(self, source: Path, shadow: Path) -> None:
-        shadow.mkdir(0o700, parents=True, exist_ok=True)
-        self.clones = has_reflinks(shadow) and source.stat().st_dev == shadow.stat().st_dev
-        self._shadow = shadow
-        self._applier = Applier(shadow, Index())
+    def __init__(self, source: Path, snapshot: Path) -> None:
+        snapshot.mkdir(0o700, parents=True, exist_ok=True)
+        self.clones = has_reflinks(snapshot) and source.stat().st_dev == snapshot.stat().st_dev
+        self._snapshot = snapshot
+        self._applier = Applier(snapshot, Index())
         index = Index(self._applier.index.seed)
         self._differ = _CloningDiffer(source, index, self._applier) if self.clones else Differ(source, index)
         self._unchecked = 0
 
     def run(self, settle: bool) -> None:
-        """One pass. If the source is still meanwhile, the shadow has its state after `finish`."""
+        """One pass. If the source is still meanwhile, the snapshot has its state after `finish`."""
         for change in self._differ.changes(settle):
             self._unchecked += len(change.data) + _FILE_BYTES
             if self._unchecked >= _ROOM_CHECK_EVERY:
                 self._unchecked = 0
                 # The volume's writer needs the same disk.
-                if not all(system.room(self._shadow)):
+                if not all(system.room(self._snapshot)):
                     raise TransferError("the disk is too full for a local copy of the volume")
             self._applier.apply(change)
 

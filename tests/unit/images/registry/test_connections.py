@@ -73,13 +73,13 @@ async def test_who_waits_is_interrupted(connections: Connections, scheme: str, b
     """In the middle of handshakes, of headers, of what comes."""
     asked = asyncio.Event()
 
-    async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def unreachable(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(begin)
         asked.set()
         await asyncio.Event().wait()
 
-    async with served(silent) as address:
+    async with served(unreachable) as address:
         if scheme == "https" and begin:
             return
         waiting = asyncio.create_task(content(connections, urlsplit(f"{scheme}://{address}/")))

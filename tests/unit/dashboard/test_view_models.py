@@ -8,7 +8,7 @@ from flota.dashboard.figures import ALL, FAR, NEAR, STEP, Figures, Line, Used
 from flota.dashboard.pages import parts_of
 from flota.dashboard.services import question
 from flota.dashboard.tailing import plain
-from flota.dashboard.view_models import HUES, Pictures, summarize
+from flota.dashboard.view_models import HUES, Views, summarize
 from flota.v1.control_pb2 import NodeVerdict
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.tasks_pb2 import TaskStats
@@ -45,39 +45,39 @@ def put_task(
 
 
 def test_an_update_moves_through_the_cells() -> None:
-    tables, pictures = cluster(), Pictures()
-    assert summarize(pictures.services(tables), pictures.nodes(tables)).title == "Everything runs"
+    tables, views = cluster(), Views()
+    assert summarize(views.services(tables), views.nodes(tables)).title == "Everything runs"
     service = Service()
     service.CopyFrom(tables.services["service0"])
     service.update_status.state = UpdateStatus.STATE_UPDATING
     tables.put("service", service)
     put_task(tables, 2, version=1)
     put_task(tables, 3, state=TaskState.TASK_STATE_STARTING)
-    (shown,) = pictures.services(tables)
-    assert [cell.look for cell in shown.cells] == ["new", "old", "starting"]
+    (shown,) = views.services(tables)
+    assert [cell.style for cell in shown.cells] == ["new", "old", "starting"]
     assert (shown.tone, shown.words) == ("busy", "Updating, 1 of 3")
-    (node,) = pictures.nodes(tables)
-    assert [cell.look for cell in node.cells] == ["new", "old", "starting"]
+    (node,) = views.nodes(tables)
+    assert [cell.style for cell in node.cells] == ["new", "old", "starting"]
 
 
 def test_a_node_that_is_gone_needs_attention() -> None:
-    tables, pictures = cluster(), Pictures()
+    tables, views = cluster(), Views()
     node = Node()
     node.CopyFrom(tables.nodes["node1"])
     node.status.state = NodeState.NODE_STATE_DOWN
     tables.put("node", node)
-    found = summarize(pictures.services(tables), pictures.nodes(tables))
+    found = summarize(views.services(tables), views.nodes(tables))
     assert (found.tone, found.title) == ("bad", "1 service and 1 node need attention")
     assert found.services[0].trouble == f"node {found.nodes[0].name} is silent"
-    assert {cell.look for cell in found.nodes[0].cells} == {"silent"}
+    assert {cell.style for cell in found.nodes[0].cells} == {"silent"}
 
 
 def test_services_keep_their_colours_and_share_them_evenly() -> None:
-    tables, pictures = cluster(1, services=2 * HUES), Pictures()
-    first = {service.name: service.hue for service in pictures.services(tables)}
+    tables, views = cluster(1, services=2 * HUES), Views()
+    first = {service.name: service.hue for service in views.services(tables)}
     assert sorted(first.values()) == sorted([*range(HUES), *range(HUES)])
     tables.drop("service", tables.services["service0"])
-    assert {service.name: service.hue for service in pictures.services(tables)}.items() <= first.items()
+    assert {service.name: service.hue for service in views.services(tables)}.items() <= first.items()
 
 
 def test_what_goes_leaves_nothing_behind() -> None:

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from flota.base import idle_times
-from flota.base.idle_times import Silence
+from flota.base.idle_times import IdleTimes
 
 
 @pytest.mark.parametrize(
@@ -19,19 +19,19 @@ from flota.base.idle_times import Silence
 def test_the_kernel_knows_since_when(monkeypatch: pytest.MonkeyPatch, listens: str, calls: str, name: str) -> None:
     monkeypatch.setattr(idle_times, "_PAUSE", 0)
     family = socket.AF_INET6 if ":" in listens else socket.AF_INET
-    looking = Silence()
+    polling = IdleTimes()
     with socket.create_server((listens, 0), family=family, dualstack_ipv6=listens == "::") as server:
         with socket.create_connection((calls, server.getsockname()[1])) as worker:
             peer = name.format(worker.getsockname()[1])
             accepted, _ = server.accept()
             with accepted:
-                while looking.seconds(peer) < 0.05:
+                while polling.seconds(peer) < 0.05:
                     pass
                 worker.send(b"here")
                 assert accepted.recv(4) == b"here"
-                assert looking.seconds(peer) < 0.05
+                assert polling.seconds(peer) < 0.05
                 # Looking leaves the socket as it is.
                 accepted.send(b"there")
                 assert worker.recv(5) == b"there"
-        assert looking.seconds(peer) == 0
-    assert looking.seconds("unix:/run/socket") == 0
+        assert polling.seconds(peer) == 0
+    assert polling.seconds("unix:/run/socket") == 0

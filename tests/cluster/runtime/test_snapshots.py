@@ -1,4 +1,4 @@
-"""States of volumes that real containers write to, and the keepers of those containers (docs/volume-copies.md)."""
+"""States of volumes that real containers write to, and the watchdogs of those containers (docs/volume-copies.md)."""
 
 import asyncio
 import mmap
@@ -13,7 +13,7 @@ import pytest
 from flota.v1.types_pb2 import Mount
 from flota.worker.runtime import watchdog_program
 from flota.worker.runtime.container import BadContainer
-from flota.worker.volumes.copies.snapshots import NoState, Shadows
+from flota.worker.volumes.copies.snapshots import NoState, Snapshots
 from flota.worker.volumes.transfer import differ
 from flota.worker.volumes.transfer.mirror import Mirror
 from tests.cluster.runtime.world import eventually
@@ -41,33 +41,33 @@ async def writes_on(data):
 
 async def test_a_state_is_of_one_moment_and_a_pause_that_is_too_short_gives_none(world, runtime):
     id, data = await writer(world, runtime, files=1000)
-    shadows = Shadows(runtime, lambda container, volume: False)
-    async with shadows.kept(["data"]) as shadow:
+    snapshots = Snapshots(runtime, lambda container, volume: False)
+    async with snapshots.kept(["data"]) as snapshot:
         with pytest.raises(NoState, match=r"within 0\.001 s|pause of 0\.001 s"):
-            await shadows.renew(shadow, 0.001)
+            await snapshots.renew(snapshot, 0.001)
         await writes_on(data)
         for paused in (False, True):
             before = (data / "z").stat().st_size
             if paused:
                 await runtime.pause(id)
-            await shadows.renew(shadow, 30)
-            first, last = ((shadow.paths[0] / name).stat().st_size for name in "az")
+            await snapshots.renew(snapshot, 30)
+            first, last = ((snapshot.paths[0] / name).stat().st_size for name in "az")
             assert last >= before
             assert first - last in (0, 1)
             assert runtime._cgroups.is_frozen(id) == paused
-    await shadows.stop()
+    await snapshots.stop()
 
 
-async def test_a_keeper_thaws_and_kills_without_the_worker(world, runtime):
+async def test_a_watchdog_thaws_and_kills_without_the_worker(world, runtime):
     id, data = await writer(world, runtime)
-    keepers = runtime.keepers
-    one = await keepers.freezable(id)
+    watchdogs = runtime.watchdogs
+    one = await watchdogs.freezable(id)
     # As a helper leaves it that dies in a freeze.
-    watchdog_program.write_deadline(one.deadline_file, keepers.now() + 0.2)
+    watchdog_program.write_deadline(one.deadline_file, watchdogs.now() + 0.2)
     watchdog_program.set_frozen(one.group, True)
     await eventually(lambda: not runtime._cgroups.is_frozen(id))
     await writes_on(data)
-    keepers.end_freeze(id)
+    watchdogs.end_freeze(id)
 
     def processes():
         for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -80,12 +80,12 @@ async def test_a_keeper_thaws_and_kills_without_the_worker(world, runtime):
     await eventually(lambda: not list(processes()))
     # Its file is closed a moment after its command line has gone.
     while not list(processes()):
-        await keepers.lease(id, keepers.now() + 600)
+        await watchdogs.lease(id, watchdogs.now() + 600)
     await runtime.pause(id)
-    until = keepers.now() + 0.2
-    await keepers.lease(id, until)
+    until = watchdogs.now() + 0.2
+    await watchdogs.lease(id, until)
     assert (await asyncio.wait_for(runtime.wait(id), 60)).code == 137
-    assert keepers.now() >= until
+    assert watchdogs.now() >= until
     await eventually(lambda: not list(processes()))
 
 
@@ -93,7 +93,7 @@ async def test_a_keeper_thaws_and_kills_without_the_worker(world, runtime):
     "kind", [pytest.param(one, marks=pytest.mark.needs(f"mkfs.{one}")) for one in ("xfs", "btrfs")]
 )
 @pytest.mark.skipif(not Path("/dev/loop-control").exists(), reason="this machine has no loop devices")
-def test_with_reflinks_a_shadow_shares_the_volumes_blocks(kind, tmp_path, monkeypatch):
+def test_with_reflinks_a_snapshot_shares_the_volumes_blocks(kind, tmp_path, monkeypatch):
     # A file that was written a moment ago would be read again in any case.
     monkeypatch.setattr(differ, "_MARGIN_NS", 0)
     image, disk = tmp_path / "image", tmp_path / "disk"
@@ -106,7 +106,7 @@ def test_with_reflinks_a_shadow_shares_the_volumes_blocks(kind, tmp_path, monkey
         pytest.skip(f"this kernel has no {kind}")
     mounted.check_returncode()
     try:
-        volume, shadow = disk / "volume", disk / "shadow"
+        volume, snapshot = disk / "volume", disk / "shadow"
         volume.mkdir()
         (volume / "table").write_bytes(os.urandom(16 << 20))
         (volume / "small").write_bytes(b"longer than afterwards")
@@ -116,7 +116,7 @@ def test_with_reflinks_a_shadow_shares_the_volumes_blocks(kind, tmp_path, monkey
             (volume / "log").touch()
             subprocess.run(["chattr", "+C", volume / "log"], check=True)
         (volume / "log").write_bytes(b"begin")
-        mirror = Mirror(volume, shadow)
+        mirror = Mirror(volume, snapshot)
         with closing(mirror), (volume / "table").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
             mapped[:5] = b"first"
             os.fsync(file.fileno())
@@ -127,10 +127,10 @@ def test_with_reflinks_a_shadow_shares_the_volumes_blocks(kind, tmp_path, monkey
             mapped[:5] = b"later"
             (volume / "small").write_bytes(b"short")
             (volume / "log").write_bytes(b"commit")
-            assert (shadow / "table").read_bytes()[:5] == b"first"
+            assert (snapshot / "table").read_bytes()[:5] == b"first"
             mirror.run(settle=False)
             mirror.finish()
-            assert account(shadow) == account(volume)
+            assert account(snapshot) == account(volume)
     finally:
         subprocess.run(["umount", disk], check=True)
 

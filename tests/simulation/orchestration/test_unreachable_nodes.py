@@ -49,14 +49,14 @@ def another(world: Weather, machine: Machine) -> Machine:
     return next(one for one in world.machines if one is not machine)
 
 
-async def seconds_to_stand_in(world: Weather, service_id: str, within: float = 200) -> float:
+async def seconds_to_replacement_task(world: Weather, service_id: str, within: float = 200) -> float:
     began, runs = world.clock.now(), len(world.runs(service_id))
     await world.until(lambda: len(world.runs(service_id)) > runs, within)
     return world.runs(service_id)[runs].started - began
 
 
 @story(3)
-async def test_traffic_avoids_a_silent_node_before_anything_is_replaced(world: Weather) -> None:
+async def test_traffic_avoids_an_unreachable_node_before_anything_is_replaced(world: Weather) -> None:
     service_id = await world.deploy(world.spec("single"))
     [program] = world.programs(service_id)
     other, task_id = another(world, program.machine), program.task.id
@@ -78,7 +78,7 @@ async def test_traffic_avoids_a_silent_node_before_anything_is_replaced(world: W
     [(3, None, None, 3), (1, None, None, 15), (3, 40, None, 40), (1, None, 8, 8), (1, 20, 8, 20)],
 )
 @story(3)
-async def test_a_stand_in_starts_after_lost_after(world: Weather, replicas, own, swarms, expected) -> None:
+async def test_a_replacement_task_starts_after_lost_after(world: Weather, replicas, own, swarms, expected) -> None:
     spec = world.spec("app", replicas)
     if own:
         spec.lost_after.duration.seconds = own
@@ -89,7 +89,7 @@ async def test_a_stand_in_starts_after_lost_after(world: Weather, replicas, own,
         await world.store.update(lambda tx: tx.update(cluster))
     service_id = await world.deploy(spec)
     await world.programs(service_id)[0].machine.lose_power()
-    assert await seconds_to_stand_in(world, service_id) == pytest.approx(expected, abs=1.2)
+    assert await seconds_to_replacement_task(world, service_id) == pytest.approx(expected, abs=1.2)
 
 
 @story(2)
@@ -104,11 +104,11 @@ async def test_never_holds_through_an_update_until_the_node_is_drained(world: We
     await asyncio.sleep(200)
     assert world.runs(service_id) == [program]
     await world.set_availability(program.machine.id, NodeAvailability.NODE_AVAILABILITY_DRAIN)
-    assert await seconds_to_stand_in(world, service_id) < 2
+    assert await seconds_to_replacement_task(world, service_id) < 2
 
 
 @story(2)
-async def test_an_update_that_waits_for_a_silent_node_ends_at_its_deadline(world: Weather) -> None:
+async def test_an_update_that_waits_for_an_unreachable_node_ends_at_its_deadline(world: Weather) -> None:
     spec = world.spec("db")
     spec.lost_after.never, spec.update.deadline.seconds = True, 20
     service_id = await world.deploy(spec)
@@ -122,7 +122,7 @@ async def test_an_update_that_waits_for_a_silent_node_ends_at_its_deadline(world
 
 
 @story(2)
-async def test_a_short_deadline_waits_for_the_stand_in_of_a_silent_node(world: Weather) -> None:
+async def test_a_short_deadline_waits_for_the_replacement_task_of_an_unreachable_node(world: Weather) -> None:
     spec = world.spec("db")
     spec.lost_after.duration.seconds, spec.update.deadline.seconds = 60, 20
     service_id = await world.deploy(spec)
@@ -181,15 +181,17 @@ async def test_when_both_run_the_service_keeps_its_spread(world: Weather) -> Non
 
 @pytest.mark.parametrize("volume", [False, True])
 @story(2)
-async def test_of_a_single_replica_the_one_with_the_data_stays_else_the_stand_in(world: Weather, volume) -> None:
+async def test_of_a_single_replica_the_one_with_the_data_stays_else_the_replacement_task(
+    world: Weather, volume
+) -> None:
     service_id = await world.deploy(world.spec("single", volume=volume))
     await away(30, world.programs(service_id)[0].machine)
-    original, stand_in = world.runs(service_id)
-    assert world.programs(service_id) == [original if volume else stand_in]
+    original, replacement_task = world.runs(service_id)
+    assert world.programs(service_id) == [original if volume else replacement_task]
 
 
 @story(3)
-async def test_a_stand_in_is_not_stopped_for_a_task_that_went_with_its_machine(world: Weather) -> None:
+async def test_a_replacement_task_is_not_stopped_for_a_task_that_went_with_its_machine(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 3))
     await world.machines[0].lose_power()
     await asyncio.sleep(20)
@@ -226,13 +228,13 @@ async def test_a_leader_that_was_alone_ends_nothing_and_withdraws_nothing(world:
 
 
 @story(4)
-async def test_when_most_nodes_die_at_once_stand_ins_come_after_a_minute_and_slowly(world: Weather) -> None:
+async def test_when_most_nodes_die_at_once_replacement_tasks_come_after_a_minute_and_slowly(world: Weather) -> None:
     service_id = await world.deploy(world.spec("web", 4))
     for machine in world.machines[1:]:
         await machine.lose_power()
     await asyncio.sleep(3.5)
     assert len(world.machines[0].balanced) == 1
-    waits = [await seconds_to_stand_in(world, service_id) for _ in range(3)]
+    waits = [await seconds_to_replacement_task(world, service_id) for _ in range(3)]
     assert waits == pytest.approx([60, 10, 10], abs=1.5)
 
 
@@ -243,7 +245,7 @@ async def test_a_new_leader_waits_for_a_worker_that_is_slow_to_find_it(world: We
     world.machines[0].cut()
     await asyncio.sleep(40)
     world.start_leader()
-    assert await seconds_to_stand_in(world, service_id) == pytest.approx(30, abs=1)
+    assert await seconds_to_replacement_task(world, service_id) == pytest.approx(30, abs=1)
 
 
 @story(3)
@@ -257,7 +259,7 @@ async def test_a_daemon_that_stops_in_order_is_waited_for_also_by_the_next_leade
     await asyncio.sleep(100)
     assert len(other.balanced) == len(world.runs(service_id)) == 3
     assert world.store.nodes.get(machine.id).status.state == NodeState.NODE_STATE_DISCONNECTED
-    assert await seconds_to_stand_in(world, service_id) == pytest.approx(100, abs=1.5)
+    assert await seconds_to_replacement_task(world, service_id) == pytest.approx(100, abs=1.5)
 
 
 @story(2)

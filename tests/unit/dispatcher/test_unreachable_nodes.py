@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc.aio
 import pytest
 
-from flota.base.idle_times import Silence
+from flota.base.idle_times import IdleTimes
 from flota.manager.dispatcher.liveness import presence
-from flota.manager.dispatcher.liveness.unreachable_nodes import SilentNodes
+from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
 from flota.rpc.channels import node_channel
 from flota.rpc.errors import PermissionDenied
 from flota.v1.dispatcher_pb2 import TellSilentNodesRequest
@@ -73,7 +73,7 @@ async def test_it_is_found_long_before_its_heartbeats_run_out(tmp_path: Path, mo
 async def test_a_follower_tells_the_leader_of_its_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(presence, "SPACING", 300)
     monkeypatch.setattr(presence, "_ON_ITS_WAY", 60)
-    monkeypatch.setattr(Silence, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
+    monkeypatch.setattr(IdleTimes, "seconds", lambda self, peer: 5.0 if peer == "ipv4:10.0.0.1:1" else 0.1)
     async with Swarm(tmp_path, period=1).serving() as swarm:
         for name in ("w1", "w2"):
             await (await swarm.node(name)).connect()
@@ -82,11 +82,11 @@ async def test_a_follower_tells_the_leader_of_its_workers(tmp_path: Path, monkey
             async def leader() -> grpc.aio.Channel:
                 return to_leader
 
-            follower = SilentNodes(leader, lambda node_id, seconds: pytest.fail("it does not lead"))
+            follower = UnreachableNodes(leader, lambda node_id, seconds: pytest.fail("it does not lead"))
             follower._awake -= 60
             telling = asyncio.create_task(follower.run())
-            follower.look("w1", "ipv4:10.0.0.1:1")
-            follower.look("w2", "ipv4:10.0.0.2:1")
+            follower.poll("w1", "ipv4:10.0.0.1:1")
+            follower.poll("w2", "ipv4:10.0.0.2:1")
             await swarm.until(lambda: swarm.state("w1") == DOWN)
             assert swarm.state("w2") == READY
             telling.cancel()

@@ -30,7 +30,7 @@ from flota.v1.users_pb2 import User, UserRole
 from tests.addresses import free_address
 
 MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
-PATIENCE = 60.0
+TIMEOUT = 60.0
 
 
 class Cluster:
@@ -201,7 +201,7 @@ async def test_a_demoted_manager_is_a_worker_at_once_on_open_connections_and_str
         refused = "a worker may not call /flota.v1.Control/"
         call = stub.GetCluster(control_pb2.GetClusterRequest())
         assert await status_of(call) == (grpc.StatusCode.PERMISSION_DENIED, f"{refused}GetCluster")
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             assert await status_of(watch.read()) == (grpc.StatusCode.PERMISSION_DENIED, f"{refused}Watch")
         # Its worker goes on.
         call = dispatcher.Heartbeat(dispatcher_pb2.HeartbeatRequest())
@@ -242,7 +242,7 @@ async def test_a_client_that_reads_slowly_is_told_too_that_it_was_removed(
             before = sent
             await asyncio.sleep(0.3)
         cluster.trust = removed = cluster.make_trust(removed=frozenset({"m2"}))
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             await noticed.wait()
             assert (await status_of(to_its_end(call)))[0] == grpc.StatusCode.PERMISSION_DENIED
     await server.stop(0)
@@ -260,7 +260,7 @@ async def test_a_removed_nodes_streams_end_behind_a_follower_too(cluster: Cluste
             for _ in range(3):
                 await watch.read()
             cluster.trust = cluster.make_trust(removed=frozenset({"m3"}))
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(TIMEOUT):
                 assert await status_of(watch.read()) == (
                     grpc.StatusCode.PERMISSION_DENIED,
                     "node m3 was removed from this cluster",
@@ -536,7 +536,7 @@ async def test_a_person_may_what_the_cluster_says_now(cluster: Cluster, address:
                 "user ann was removed, or has another certificate now",
             )
         with pytest.raises(grpc.aio.AioRpcError, match="user ann was removed"):
-            await asyncio.wait_for(to_its_end(watch), PATIENCE)
+            await asyncio.wait_for(to_its_end(watch), TIMEOUT)
 
 
 def test_a_person_is_passed_on_by_name() -> None:
