@@ -1,7 +1,7 @@
 """How many replicas a service needs for its load (docs/autoscaling.md). Pure; load.py collects the samples.
 
 Each look gives a `Recommendation`. The number rises to the lowest recommendation of the last seconds, so that one
-sample changes nothing, and falls to the highest of the last minutes. Wishes are kept in memory only: a new leader has
+sample changes nothing, and falls to the highest of the last minutes. These are kept in memory only: a new leader has
 fewer, and so shrinks nothing before it has a whole window of its own.
 """
 

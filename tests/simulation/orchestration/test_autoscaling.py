@@ -6,7 +6,6 @@ import math
 from random import Random
 
 import pytest
-from tests.simulation.orchestration.test_silence import story
 
 from flota.manager.clock import timestamp
 from flota.manager.controllers import autoscaling
@@ -14,6 +13,7 @@ from flota.manager.operations import services
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task
 from tests.simulation.orchestration.releases import Releases
+from tests.simulation.orchestration.test_unreachable_nodes import story
 from tests.simulation.orchestration.weather import Weather
 
 REQUESTS = {"replicas_min": "2", "replicas_max": "30", "target_requests": "50"}

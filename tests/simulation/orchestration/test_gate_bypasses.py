@@ -5,7 +5,6 @@ import copy
 from functools import partial
 
 import pytest
-from tests.simulation.orchestration.test_silence import story
 
 from flota.manager.operations import files, services
 from flota.rpc.errors import FailedPrecondition
@@ -16,6 +15,7 @@ from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.test_autoscaling import REQUESTS
 from tests.simulation.orchestration.test_release_interruptions import versions_of_replicas
 from tests.simulation.orchestration.test_releases import COMPLETED, PAUSED, ROLLED_BACK, running, untouched
+from tests.simulation.orchestration.test_unreachable_nodes import story
 from tests.simulation.orchestration.weather import Weather
 
 

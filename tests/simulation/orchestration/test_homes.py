@@ -5,7 +5,6 @@ import math
 from collections import defaultdict
 
 import pytest
-from tests.simulation.orchestration.test_silence import away, story
 
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.orchestrator.lost_nodes import replacing
@@ -15,6 +14,7 @@ from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
 from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.orchestration.test_unreachable_nodes import away, story
 from tests.simulation.orchestration.test_weather import Storm, is_calm
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults

@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from tests.simulation.orchestration.test_silence import story
 
 from flota.manager.control.services import update_as_requested
 from flota.manager.controllers.notifications.conditions import short_services
@@ -17,6 +16,7 @@ from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.releases import Releases
 from tests.simulation.orchestration.test_homes import set_swarm
 from tests.simulation.orchestration.test_releases import COMPLETED, PAUSED, ROLLED_BACK, UPDATING, running
+from tests.simulation.orchestration.test_unreachable_nodes import story
 from tests.simulation.orchestration.weather import Weather
 
 

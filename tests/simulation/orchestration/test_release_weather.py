@@ -4,10 +4,10 @@ import asyncio
 from random import Random
 
 import pytest
-from tests.simulation.orchestration.test_silence import away, story
 
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.test_releases import COMPLETED, ROLLED_BACK, running
+from tests.simulation.orchestration.test_unreachable_nodes import away, story
 from tests.simulation.orchestration.weather import Weather
 
 

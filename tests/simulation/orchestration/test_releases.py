@@ -5,13 +5,13 @@ from itertools import pairwise
 from random import Random
 
 import pytest
-from tests.simulation.orchestration.test_silence import away, story
 
 from flota.manager.operations import services
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability, UpdateStatus
 from tests.simulation.orchestration.releases import Releases
+from tests.simulation.orchestration.test_unreachable_nodes import away, story
 from tests.simulation.orchestration.weather import Weather
 
 UPDATING, PAUSED = UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED

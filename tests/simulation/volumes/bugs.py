@@ -26,7 +26,7 @@ async def _extend_from_now(self, task_id, lease, asked_at):
 
 def _withdraw_what_it_has_not_granted(self, leased, tables, now):
     for task in leased:
-        if task.holds_lease and not hasattr(self, "has_looked"):
+        if task.holds_lease and not hasattr(self, "has_polled"):
             self._granted_at.setdefault(task.id, -math.inf)
     self.has_polled = True
     return _withdraw(self, leased, tables, now)

@@ -168,7 +168,7 @@ async def test_a_call_that_lasts_is_not_cut_off_by_a_new_certificate(swarm: Swar
     assert former() is None
 
 
-@pytest.mark.parametrize(("silent_for", "answered"), [(0.7, False), (0.1, True)])
+@pytest.mark.parametrize(("unreachable_for", "answered"), [(0.7, False), (0.1, True)])
 async def test_calls_to_a_former_leader_go_on_unless_it_was_replaced_because_it_was_unreachable(
     swarm: Swarm, unreachable_for: float, answered: bool
 ) -> None:

@@ -1,6 +1,6 @@
 """Takes crash-consistent states of this node's volumes into local directories, with a short freeze of their writers.
 
-Shadows are kept in STATE/volumes/.snapshots, on the volumes' file system, where reflinks can work.
+Snapshots are kept in STATE/volumes/.shadows, on the volumes' file system, where reflinks can work.
 """
 
 import asyncio
