@@ -15,7 +15,7 @@ RETIRED = {
     "stand_ins?": "replacement task",
     "unsteady": "flapping",
     "troubles?|troubled": "problem",
-    "look(?!_up)|look(s|ed|ing)(?!_(up|like|for|as|into))": "poll, check",
+    "look(s|ed|ing)?(?!_(up|like|for|as|into))": "poll, check",
     "shadows?": "snapshot",
     "pictures?": "snapshot, view",
     "keepers?": "watchdog",
