@@ -6,9 +6,11 @@ PYTHON := .venv/bin/python
 PROTOS := $(wildcard proto/flota/v1/*.proto)
 # Labs wait for much of their time: two cores carry three.
 JOBS ?= 3
+# Slow tests mostly wait for timeouts, so more of them fit.
+SLOW_JOBS ?= 5
 SEEDS ?= 2000
 
-.PHONY: help python runtime setup packaging demo check test lint types bench soak storm fmt proto docs deb repository deb-test vm-test machine-test man screenshots clean
+.PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm fmt proto docs deb repository deb-test vm-test machine-test man screenshots clean
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -35,11 +37,16 @@ demo: runtime ## a swarm of five on this machine: deploy, scale, update, lose a 
 	@$(PYTHON) -m tools.demo $(if $(KEEP),--keep)
 
 check: lint types ## ruff, mypy, unit tests and simulations, without root or Debian packages
-	@$(PYTHON) -m pytest -n $(JOBS) --dist loadgroup -m "not soak" tests/unit tests/simulation
+	@$(PYTHON) -m pytest -n $(JOBS) --dist loadgroup -m "not slow and not soak" tests/unit tests/simulation
 
 # A failed cluster test is run once more, alone, and named at the end (tests/again.py).
-test: setup ## every test but the long soaks
-	@$(PYTHON) -m pytest --cache-clear -n $(JOBS) --dist loadgroup -m "not soak" $(TESTS) || { [ $$? = 1 ] && $(PYTHON) -m tests.again; }
+RERUN = { [ $$? = 1 ] && $(PYTHON) -m tests.again; }
+
+test: setup ## unit tests, simulations and the short tests with real daemons
+	@$(PYTHON) -m pytest --cache-clear -n $(JOBS) --dist loadgroup -m "not slow and not soak" $(TESTS) || $(RERUN)
+
+test-slow: setup ## the long failure tests
+	@$(PYTHON) -m pytest --cache-clear -n $(SLOW_JOBS) --dist loadgroup -m "slow and not soak" $(TESTS) || $(RERUN)
 
 lint: python ## ruff
 	@.venv/bin/ruff check .
@@ -52,7 +59,7 @@ types: python ## mypy --strict
 bench: setup ## the same workload on flota and on a real Docker Swarm, side by side
 	@$(PYTHON) -m bench.swarm
 
-soak: setup ## the long simulations: make soak SEEDS=20000
+soak: setup ## more seeds and repetitions of the same tests: make soak SEEDS=20000
 	@FLOTA_SEEDS=$(SEEDS) $(PYTHON) -m pytest -n $(JOBS) -m soak --timeout 0
 
 storm: setup ## real programs on 3 + 3 nodes under a seeded series of faults: make storm SEED=7 MINUTES=20 PART=volumes

@@ -9,6 +9,7 @@ other ones each time.
 import os
 import signal
 import threading
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -46,6 +47,15 @@ def pytest_make_parametrize_id(val: object) -> str | None:
     if isinstance(val, str | bytes) and len(val) > _LONGEST:
         return f"{val[:_LONGEST]!a}... of {len(val)}"
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
+    """Refuse a test function that only `make soak` would run: CI must run at least one case of every test."""
+    cases = yield
+    if isinstance(cases, list) and cases and all(case.get_closest_marker("soak") for case in cases):
+        pytest.fail(f"CI runs no case of {name}: mark it `slow`, and only extra seeds `soak`", pytrace=False)
+    return cases
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,7 +1,9 @@
-"""How many examples property tests try."""
+"""How many seeds and examples tests try."""
 
 import os
+from collections.abc import Iterable
 
+import pytest
 from hypothesis import settings
 
 # Asked for by `make soak SEEDS=…`; 0 in `make test`.
@@ -11,3 +13,8 @@ EXPLORED = int(os.environ.get("FLOTA_SEEDS", "0"))
 def fewer() -> settings:
     """For tests whose examples are whole files, at some hundredths of a second each."""
     return settings(max_examples=EXPLORED or 40)
+
+
+def soak(values: Iterable[object]) -> list[object]:
+    """Mark values of a parameter as extra seeds or repetitions, which only `make soak` runs."""
+    return [pytest.param(value, marks=pytest.mark.soak) for value in values]

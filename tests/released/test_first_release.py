@@ -118,7 +118,7 @@ def test_both_releases_side_by_side_down_and_up_again(rel: Lab, tmp_path: Path) 
     roll_down_and_up(rel, ["m2", "w1"], disks.release(tmp_path))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_every_node_down_and_up_again(rel: Lab, tmp_path: Path) -> None:
     roll_down_and_up(rel, ["m2", "m3", "m1", "w1"], disks.release(tmp_path))
 

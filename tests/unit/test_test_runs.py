@@ -26,7 +26,7 @@ def project(tmp_path: Path) -> Path:
         (tmp_path / "tests" / folder).mkdir(parents=True)
     for name in ("__init__", "again", "conftest", "examples", "needs"):
         shutil.copy(ROOT / f"tests/{name}.py", tmp_path / "tests")
-    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\nmarkers = needs\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\nmarkers =\n needs\n soak\n")
     return tmp_path
 
 
@@ -58,3 +58,20 @@ def test_a_cluster_test_is_run_again_and_named(project: Path) -> None:
     status, output = run(project, "tests.again")
     assert status == 0
     assert output.rpartition("FLAKY")[2].endswith("\n  tests/cluster/test_it.py::test_fails_once\n")
+
+
+@pytest.mark.parametrize(
+    ("marker", "accepted"),
+    [
+        ("@pytest.mark.parametrize('seed', [0, *soak([1])])", True),
+        ("@pytest.mark.parametrize('seed', soak([0, 1]))", False),
+        ("@pytest.mark.soak\n@pytest.mark.parametrize('seed', [0])", False),
+        ("pytestmark = pytest.mark.soak\n@pytest.mark.parametrize('seed', [0])", False),
+    ],
+    ids=["extra seeds", "every seed", "function", "module"],
+)
+def test_a_test_that_only_soak_would_run_is_refused(project: Path, marker: str, accepted: bool) -> None:
+    source = f"import pytest\nfrom tests.examples import soak\n{marker}\ndef test_seeds(seed): pass\n"
+    (project / "tests/unit/test_it.py").write_text(source)
+    status, output = run(project, "pytest")
+    assert (status == 0, "CI runs no case of test_seeds" in output) == (accepted, not accepted)

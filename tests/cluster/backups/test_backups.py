@@ -120,7 +120,7 @@ def test_another_swarm_restores_from_s3(lab: Lab, make_lab: Callable[..., Lab], 
     assert described(data_of(other, "by-s3")) == described(data)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_schedule_runs_commands_keeps_some_and_reports_failures(lab: Lab, tmp_path: Path) -> None:
     m1, w1, share = lab.nodes["m1"], lab.nodes["w1"], tmp_path / "share"
     target(m1, "nas", str(share))
@@ -186,7 +186,7 @@ def test_the_swarms_own_backup_is_fetched_without_a_swarm(lab: Lab, tmp_path: Pa
     assert shape["Objects"]["backup_target"] >= 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_new_volume_of_the_same_name_pushes_out_no_backup(lab: Lab, tmp_path: Path) -> None:
     m1 = lab.nodes["m1"]
     target(m1, "kept", str(tmp_path), "--swarm-backup", "schedule=@every 2s,keep-last=1")
@@ -209,7 +209,7 @@ def test_a_new_volume_of_the_same_name_pushes_out_no_backup(lab: Lab, tmp_path: 
     assert rows(m1, "volume", "backup", "ls", "--from", "kept", "reborn") == [first]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_new_leader_makes_up_for_an_interrupted_backup(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(3, 1)
     m1, m2, data = lab.nodes["m1"], lab.nodes["m2"], data_of(lab.nodes["w1"], "slow")
@@ -224,7 +224,7 @@ def test_a_new_leader_makes_up_for_an_interrupted_backup(make_lab: Callable[...,
     wait_until(lambda: " ok" in m2.flota("volume", "backup", "ls", check=False), "a backup", limit=120, step=1)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     lab = make_lab(1, 1, load=[image.archive()], heartbeat=2.0)
     m1 = lab.nodes["m1"]
@@ -256,7 +256,7 @@ def test_postgresql_under_load_survives_the_loss_of_its_node(make_lab: Callable[
     assert "row" in (data_of(m1, "pg") / "dump").read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_dashboard_shows_and_makes_backups(lab: Lab, tmp_path: Path) -> None:
     m1 = lab.nodes["m1"]
     target(m1, "shown", str(tmp_path))

@@ -98,7 +98,7 @@ def test_after_any_change_the_cached_build_equals_one_without_a_cache(node: Node
     check()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGED)
 def test_every_step_sees_every_change(node: Node, change: str) -> None:
     for version in ("one", "two"):

@@ -16,7 +16,7 @@ from tests.cluster.mesh.test_sites import SERVER
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 MakeLab = Callable[..., Lab]
 
 

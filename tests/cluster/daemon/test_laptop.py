@@ -9,7 +9,7 @@ from flota.lab import Lab
 from tests.cluster.daemon.laptop import laptop_of
 from tests.cluster.waiting import wait_until
 
-pytestmark = [pytest.mark.soak, pytest.mark.needs("sshd", "ssh")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("sshd", "ssh")]
 
 STACK = """services:
   slow:

@@ -57,7 +57,7 @@ def bound_to(node: LabNode, address: str) -> list[str]:
     return [line for line in node.exec(["sh", "-c", everywhere]).stdout.splitlines() if re.search(forms, line)]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_no_kernel_keeps_a_nodes_former_address(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
@@ -92,7 +92,7 @@ def test_a_worker_and_the_only_manager_get_new_addresses(make_lab) -> None:
     assert len(nodes(m1)) == 2
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("by_name", [False, True])
 def test_all_machines_get_new_addresses_at_once(make_lab, by_name: bool) -> None:
     lab: Lab = make_lab(3, 1, swarm=not by_name)
@@ -119,7 +119,7 @@ def test_all_machines_get_new_addresses_at_once(make_lab, by_name: bool) -> None
     assert (server(w1), nodes(m1, "{{.ID}}")) == (process, before)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]
@@ -138,7 +138,7 @@ def test_an_address_without_a_clear_successor_is_named_by_doctor(make_lab) -> No
     assert first in m1.exec(["ss", "-Htln", "sport", "2377"]).stdout
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("of", ["w1", "m1"])
 def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) -> None:
     lab: Lab = make_lab(1, 2)
@@ -168,7 +168,7 @@ def test_a_clone_is_refused_and_can_become_a_node_of_its_own(make_lab, of: str) 
     assert (server(original), server(clone)) == (process, "")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("of", ["w1", "m1"])
 def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> None:
     lab: Lab = make_lab(1, 2, heartbeat=1)
@@ -206,7 +206,7 @@ def test_a_clone_that_boots_before_its_original_gives_way(make_lab, of: str) -> 
         assert f"w2 Ready {clone.address}" in nodes(m1)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_second_address_stands_in_only_until_the_nodes_own_is_back(make_lab) -> None:
     lab: Lab = make_lab(1, 1)
     m1, w1 = lab.nodes["m1"], lab.nodes["w1"]

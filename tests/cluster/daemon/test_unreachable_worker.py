@@ -10,7 +10,7 @@ from tests.cluster.daemon.daemons import Daemon
 from tests.cluster.daemon.test_quorum import flota
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_doctor_fails_and_names_it(one: Daemon) -> None:
     async def failures() -> list[str]:
         rows = json.loads((await flota(one, "doctor", "--format", "json")).out)

@@ -188,7 +188,7 @@ def test_nodes_are_drained_labelled_promoted_and_added(page: Page) -> None:
     expect(page.get_by_role("button", name="Promote")).to_be_visible()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_updates_of_a_page_neither_hide_nor_change_what_forms_do(page: Page, lab: Lab) -> None:
     m1 = lab.nodes["m1"]
     page.goto("/nodes/m3")
@@ -233,8 +233,8 @@ def test_who_uses_secrets_configs_networks_and_volumes(page: Page) -> None:
     [
         ("light", 1440),
         ("dark", 375),
-        pytest.param("dark", 1440, marks=pytest.mark.soak),
-        pytest.param("light", 375, marks=pytest.mark.soak),
+        pytest.param("dark", 1440, marks=pytest.mark.slow),
+        pytest.param("light", 375, marks=pytest.mark.slow),
     ],
 )
 def test_all_pages_can_be_read(lab: Lab, browser: Browser, theme: str, width: int) -> None:

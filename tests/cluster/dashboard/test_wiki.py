@@ -17,7 +17,7 @@ from tests.cluster.dashboard.scene import check_legible, chromium
 from tests.cluster.following.repository import Repository
 from tests.cluster.waiting import wait_until
 
-pytestmark = [pytest.mark.xdist_group("dashboard-wiki"), pytest.mark.soak]
+pytestmark = [pytest.mark.xdist_group("dashboard-wiki"), pytest.mark.slow]
 expect.set_options(timeout=60_000)
 
 

@@ -73,7 +73,7 @@ def test_wildcards_are_proved_by_dns_and_internal_hosts_need_no_proof(
     assert asked(visitor, m1.address, host="intra.lan")[0] == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_certificate_is_renewed_before_it_expires(swarm: Swarm, tmp_path: Path) -> None:
     m1, w1 = swarm.lab.nodes["m1"], swarm.lab.nodes["w1"]
     create(swarm, "shop", "--route", HOST)

@@ -26,6 +26,7 @@ from flota.v1.routes_pb2 import HttpRoute
 from tests.cluster.door.label_sets import TLS_OPTIONS, LabelSet, label_set
 from tests.cluster.door.loopback import Answer, Door, Visitor, free_ports, service, serving, state_of
 from tests.cluster.waiting import wait_until
+from tests.examples import soak
 from tests.needs import TOOLS
 
 pytestmark = pytest.mark.needs("traefik")
@@ -215,8 +216,11 @@ def differences(counts: Counter[str]) -> str:
     return "\n".join(line for line in counts if line.startswith("!"))
 
 
-def test_who_gets_in_and_where_requests_lead(front: Door, tmp_path: Path) -> None:
-    counts = compare(front, tmp_path, range(30))
+@pytest.mark.parametrize(
+    "seeds", [range(30), *soak(range(first, first + SETS_AT_ONCE) for first in range(0, 2000, SETS_AT_ONCE))], ids=str
+)
+def test_who_gets_in_and_where_requests_lead(front: Door, tmp_path: Path, seeds: range) -> None:
+    counts = compare(front, tmp_path, seeds)
     assert not differences(counts), differences(counts)
     assert all(counts[status] > 5 for status in ("200", "302", "401", "403", "404")), counts
 
@@ -322,12 +326,3 @@ def test_all_matches_of_an_expression_are_replaced(front: Door, program: int, tm
             ours = front.ask(f"{name}.test{path}").seen["target"], "/" + replace_all(*change, path).removeprefix("/")
             assert ours == ("/" + theirs.removeprefix("/"),) * 2, (change, path)
     assert [front.ask(f"s0.test/{'a' * count}").status for count in (MAX_MATCHES, MAX_MATCHES + 1)] == [200, 400]
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("haproxy", ["haproxy"], indirect=True)
-@pytest.mark.parametrize("first", range(0, 2000, SETS_AT_ONCE))
-def test_two_thousand_sets(front: Door, tmp_path: Path, first: int) -> None:
-    counts = compare(front, tmp_path, range(first, first + SETS_AT_ONCE))
-    print(dict(counts))
-    assert not differences(counts), differences(counts)

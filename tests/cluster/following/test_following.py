@@ -121,7 +121,7 @@ def test_commits_are_deployed_and_bad_ones_do_no_harm(make_lab: Callable[..., La
         assert not list(swarm.lab.nodes["m1"].disk.glob("flota/checkouts/*"))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_webhook_makes_it_poll_and_a_new_leader_finishes_the_deploy(make_lab, tmp_path: Path) -> None:
     with Swarm(make_lab(3, 1)) as swarm:
         shop = Shop(swarm, tmp_path)
@@ -151,7 +151,7 @@ def test_a_webhook_makes_it_poll_and_a_new_leader_finishes_the_deploy(make_lab, 
         assert {task.spec.container.image for task in swarm.tasks("shop_built", "m2")} == images
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_new_digest_is_deployed_and_a_bad_one_is_rolled_back_once(make_lab, tmp_path: Path, monkeypatch) -> None:
     def image(script: str) -> MadeImage:
         return MadeImage([busybox._layer(busybox.executable()), tar([("run", script.encode())])], compression="gzip")

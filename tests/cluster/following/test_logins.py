@@ -16,7 +16,7 @@ from tests.cluster.images.registry import PASSWORD, USER, Registry
 from tests.cluster.swarm import Swarm
 from tests.unit.images.making import MadeImage
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.soak]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("git"), pytest.mark.slow]
 QUICK = "init: true, command: sleep 1000, deploy: {update_config: {monitor: 500ms}}"
 
 

@@ -31,7 +31,7 @@ def test_a_course_of_docker_swarm_from_end_to_end(make_lab: Callable[..., Lab], 
         play(machines)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.needs("docker-newest")
 def test_the_same_course_with_the_newest_client(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     """Tried with 28.2 and 29.5."""

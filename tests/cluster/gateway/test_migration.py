@@ -36,7 +36,7 @@ def migrate(node: LabNode, source: str, *more: str) -> subprocess.CompletedProce
 
 
 # dockerd comes with `make bench`: the set-up for tests installs no second engine on the machine.
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.needs("dockerd", "docker")
 @pytest.mark.timeout(600)
 def test_a_docker_swarm_is_taken_over(make_lab: Callable[..., Lab], tmp_path: Path) -> None:

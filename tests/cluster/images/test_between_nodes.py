@@ -39,7 +39,7 @@ def test_an_image_is_built_on_one_node_and_runs_on_three(make_lab: Callable[...,
 
 
 # Most of its time goes into making, packing and unpacking Debian's Python.
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_example_is_built_on_one_node_and_runs_on_three(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     archive = tmp_path / "base.tar"
     subprocess.run([EXAMPLE / "build", archive], check=True, stdout=subprocess.DEVNULL)

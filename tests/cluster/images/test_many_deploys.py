@@ -37,7 +37,7 @@ def small_disk(lab: Lab, name: str, size: str) -> Iterator[Path]:
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(7200)
 def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch, capfd) -> None:
     lab = make_lab(1, 1)

@@ -9,7 +9,7 @@ from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 def test_an_image_outlives_the_node_that_built_it(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch) -> None:

@@ -24,7 +24,7 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 # Both depend on how much of the machine others leave them.
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 FLOTA = [sys.executable, "-m", "flota.cli"]
 LOG_SIZE = 1 << 20

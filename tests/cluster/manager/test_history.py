@@ -16,10 +16,11 @@ import pytest
 
 from flota.lab import Lab
 from tests.cluster.manager.clients import KEYS, Clients, value_of
+from tests.examples import soak
 from tests.simulation.raft.history import check
 
 WRITERS = 8
-SECONDS = float(os.environ.get("FLOTA_STORM", "300"))
+SOAK_SECONDS = float(os.environ.get("FLOTA_STORM", "300"))
 # A manager's disk that can be filled without harm to anybody else.
 _SMALL = "48m"
 
@@ -120,29 +121,32 @@ def small_disk(lab: Lab, name: str, copy: Path) -> Iterator[None]:
         subprocess.run(["umount", "--lazy", str(place)], check=False)
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-def test_an_order_explains_all_that_clients_saw_in_a_storm(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seconds", [20, *soak([SOAK_SECONDS])])
+def test_an_order_explains_all_that_clients_saw_in_a_storm(
+    make_lab: Callable[..., Lab], tmp_path: Path, seconds: float
+) -> None:
     lab = make_lab(managers=3)
     with small_disk(lab, "m3", tmp_path / "raft"):
-        asyncio.run(live_through(lab, "m3"))
+        asyncio.run(live_through(lab, "m3", seconds))
 
 
-async def live_through(lab: Lab, small: str) -> None:
+async def live_through(lab: Lab, small: str, seconds: float) -> None:
     random = Random()
     clients = Clients({name: node.host for name, node in lab.nodes.items()}, random)
     storm = Storm(lab, clients, random, small)
     try:
         async with asyncio.TaskGroup() as group:
             writers = [group.create_task(clients.run()) for _ in range(WRITERS)]
-            await storm.rage(SECONDS)
+            await storm.rage(seconds)
             for writer in writers:
                 writer.cancel()
         states = [await settled(clients, name) for name in lab.nodes]
     finally:
         await clients.close()
     print(*storm.told, *(f"{count:6} {answer}" for answer, count in clients.answers.most_common()), sep="\n")
-    assert clients.answers["write OK"] > SECONDS
+    assert clients.answers["write OK"] > seconds
     assert not clients.contradictions, clients.contradictions
     assert states[0] == states[1] == states[2]
     check(clients.history)

@@ -12,6 +12,7 @@ import pytest
 from flota.v1.control_pb2 import CreateConfigRequest, ListConfigsRequest
 from flota.v1.specs_pb2 import ConfigSpec
 from tests.cluster.manager.processes import ManagerProcess
+from tests.examples import soak
 
 CLIENTS = 4
 # Acknowledged writes between two kills.
@@ -68,7 +69,11 @@ async def names(manager: ManagerProcess) -> list[str]:
             await asyncio.sleep(0.05)
 
 
-async def kill_in_turn(managers: list[ManagerProcess], rounds: int) -> None:
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("rounds", [3, *soak([60])])
+async def test_every_acknowledged_write_outlives_managers_that_are_killed(
+    managers: list[ManagerProcess], rounds: int
+) -> None:
     first, *rest = managers
     assert await first.init() == "ready"
     for other in rest:
@@ -91,14 +96,3 @@ async def kill_in_turn(managers: list[ManagerProcess], rounds: int) -> None:
         assert len(set(found)) == len(found)
         missing = load.acknowledged - set(found)
         assert not missing, f"{manager.name} has lost {sorted(missing)}"
-
-
-@pytest.mark.timeout(300)
-async def test_every_acknowledged_write_outlives_managers_that_are_killed(managers: list[ManagerProcess]) -> None:
-    await kill_in_turn(managers, rounds=3)
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(3600)
-async def test_twenty_rounds_of_it(managers: list[ManagerProcess]) -> None:
-    await kill_in_turn(managers, rounds=60)

@@ -51,7 +51,7 @@ def addresses(swarm: Swarm, service: str) -> list[str]:
     return sorted(task.networks[0].addresses[0].partition("/")[0] for task in tasks)
 
 
-@pytest.mark.parametrize("seconds", [0, pytest.param(30, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seconds", [0, pytest.param(30, marks=pytest.mark.slow)])
 def test_no_name_stays_wrong(swarm: Swarm, seconds: int) -> None:
     lab, m1 = swarm.lab, swarm.lab.nodes["m1"]
     m1.flota("network", "create", "back")

@@ -15,7 +15,7 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.released import disks
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 MakeLab = Callable[..., Lab]
 
 

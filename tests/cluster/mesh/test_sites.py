@@ -119,7 +119,7 @@ def test_no_service_takes_the_port_of_the_tunnels(sites: Swarm) -> None:
     assert "needed for tunnels between nodes" in sites.lab.nodes["m1"].exec(create, check=False).stderr
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_images_logs_exec_and_volumes_between_two_homes(sites: Swarm, tmp_path: Path) -> None:
     m1, w3 = sites.lab.nodes["m1"], sites.lab.nodes["w3"]
     (tmp_path / "Dockerfile").write_text("FROM busybox:latest\nCOPY Dockerfile /made-at-home\n")

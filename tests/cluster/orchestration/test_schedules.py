@@ -111,7 +111,7 @@ def test_runs_and_their_notifications(lab):
             m1.flota("notify", "rm", "hook")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_leader_that_dies_is_reported_once_and_no_run_is_doubled(make_lab):
     with Swarm(make_lab(3, 1)) as swarm, receiver(swarm.lab.nodes["w1"]) as (url, messages):
         lab, m2 = swarm.lab, swarm.lab.nodes["m2"]

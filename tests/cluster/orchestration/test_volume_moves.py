@@ -71,7 +71,7 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
         assert "data, wal cannot leave m1: w1: its availability is drain" in m1.flota("doctor", check=False)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_move_survives_its_leader_and_fails_with_its_target(make_lab) -> None:
     with Swarm(make_lab(3, 2)) as swarm:
         lab, m2 = swarm.lab, swarm.lab.nodes["m2"]

@@ -23,7 +23,7 @@ FIRST_IS_LOST = (
 )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_trial_waits_for_the_second_handshake(tmp_path: Path) -> None:
     machines = Machines(tmp_path, 2)
     try:

@@ -8,7 +8,7 @@ from tests.cluster.overlay.test_tunnels import PLAIN, SECRET, A, B, connect, mac
 from tests.cluster.waiting import wait_until
 
 __all__ = ["machines"]
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 def move_into_the_range(machines: Machines) -> None:

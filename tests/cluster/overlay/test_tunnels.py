@@ -88,7 +88,7 @@ def test_through_a_firewall_and_a_relay_whose_worker_has_stopped(machines: Machi
     assert "FLOTA" not in there.sh("iptables-nft -S")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("machines", [6], indirect=True)
 def test_public_addresses_of_ipv6(machines: Machines) -> None:
     connect(machines, are_open=True)

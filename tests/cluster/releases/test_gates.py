@@ -137,7 +137,7 @@ def _follows_the_load(shop: Shop) -> None:
     assert "requests a second" in shop.service().scale.reason
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_replicas_follow_cpu_use(swarm: Swarm, tmp_path: Path) -> None:
     shop = Shop(swarm, tmp_path)
     first = shop.replicas()

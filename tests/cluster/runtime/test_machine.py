@@ -27,7 +27,7 @@ async def test_hybrid_control_groups_are_one_clear_error(world: World) -> None:
         mounts.unmount(CGROUPS / "unified")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_stop_at_any_moment_of_compiling_the_seccomp_profile_leaves_no_process(world: World) -> None:
     async def stop_after(limit: float | None) -> float:
         runtime = world.runtime()

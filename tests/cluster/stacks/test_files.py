@@ -48,7 +48,7 @@ def override(case: Case) -> str:
     )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_every_file_gets_its_tasks(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     with Swarm(make_lab(1, 2)) as swarm:

@@ -25,7 +25,7 @@ _ENDED = 9
 _RUNTIME = "flota.worker.runtime.runtime:Runtime"
 _MAKER = "flota.worker.runtime.create:Maker"
 _JOURNAL = "flota.worker.tasks.journal:Journal"
-# What `make test` looks at; the others are looked at by `make soak`.
+# `make test` runs these points; `make test-slow` runs the others.
 _ALWAYS = [
     f"{_MAKER}._finish:after",
     "flota.worker.runtime.oci:Program.start:after",
@@ -164,7 +164,7 @@ def is_gone(machine: Machine, task: Task) -> bool:
     return not (machine.state / "tasks" / task.id).exists()
 
 
-@pytest.mark.parametrize("point", [*_ALWAYS, *(pytest.param(one, marks=pytest.mark.soak) for one in _POINTS)])
+@pytest.mark.parametrize("point", [*_ALWAYS, *(pytest.param(one, marks=pytest.mark.slow) for one in _POINTS)])
 async def test_killed(scene: tuple[Cluster, dict[str, object]], point: str) -> None:
     cluster, before = scene
     machine = cluster.machine

@@ -1,7 +1,6 @@
 """The real driver lives through storms (driven.py); failing seeds tell their story."""
 
 import asyncio
-import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -14,6 +13,7 @@ from flota.manager.raft.progress import ProgressState
 from flota.manager.raft.storage import Storage
 from flota.manager.raft.transport_service import Receiver
 from flota.v1.raft_pb2 import RaftMessage
+from tests.examples import EXPLORED, soak
 from tests.simulation.raft.driven import DrivenWorld, live, run_driven
 from tests.simulation.raft.members import PULSE, Wire
 from tests.simulation.raft.mistakes import MISTAKES
@@ -31,11 +31,10 @@ FOUND = [
     ("replaced_in_memory", 31, "forgot entries"),
     ("commit_index_taken_for_written", 0, "may forget that the change of the group"),
 ]
-SOAK = int(os.environ.get("FLOTA_SEEDS", "2000")) // 5
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("first", range(0, SEEDS, 6))
+@pytest.mark.parametrize("first", [*range(0, SEEDS, 6), *soak(range(SEEDS, SEEDS + EXPLORED // 5, 6))])
 def test_no_seed_breaks_the_driver(first: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answered = 0
     for seed in range(first, first + 6):
@@ -321,10 +320,3 @@ def test_what_the_disk_refused_once_is_made_good(tmp_path: Path, monkeypatch: py
         await world.nodes["m1"].crash()
 
     live(world, story, monkeypatch)
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("first", range(SEEDS, SEEDS + SOAK, 50))
-def test_no_seed_of_a_long_soak_breaks_the_driver(first: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for seed in range(first, min(first + 50, SEEDS + SOAK)):
-        run_driven(seed, tmp_path / str(seed), monkeypatch)

@@ -3,7 +3,6 @@
 import asyncio
 from functools import wraps
 
-import pytest
 from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
@@ -136,7 +135,6 @@ async def test_the_managers_do_not_promote_beside_a_writer_without_a_lease(world
     assert machines(world, service_id) not in ([], [machine])
 
 
-@pytest.mark.soak
 @story("copies=2,every=30s,on-loss=copy", nodes=2)
 async def test_the_managers_do_not_promote_a_very_old_copy(world, service_id):
     holder, [machine] = world.machine(home(world).copies[0].node_id), machines(world, service_id)

@@ -148,7 +148,7 @@ _FREQUENT = ("NewLeaderDoesNotWait", "PromotesBesideAWriter", "StatesTooYoungAnA
 
 
 @pytest.mark.parametrize(
-    "bug", [one if one in _FREQUENT else pytest.param(one, marks=pytest.mark.soak) for one in BUGS]
+    "bug", [one if one in _FREQUENT else pytest.param(one, marks=pytest.mark.slow) for one in BUGS]
 )
 def test_a_storm_finds_the_bug(bug, monkeypatch):
     first, promise, replacements = BUGS[bug]
