@@ -26,6 +26,7 @@ setup: runtime ## everything: Debian packages, the tools that tests drive, the v
 	@tools/setup/packages.sh tools/setup/debian-packages-build.txt
 	@tools/setup/test-tools.sh
 	@tools/setup/environment.sh
+	@$(PYTHON) -m tests.storm.image || echo "the PostgreSQL and nginx images for tests cannot be built" >&2
 
 packaging:
 	@tools/setup/packages.sh tools/setup/debian-packages-python.txt tools/setup/debian-packages-build.txt

@@ -24,7 +24,7 @@ TOOLS: dict[str, Path | str] = {
     "docker": CACHE / "docker/docker",
     "docker-newest": CACHE / "buildx/bin/docker",
     "docker-registry": "docker-registry",
-    "dockerd": "dockerd",
+    "dockerd": CACHE / "dockerd/dockerd",
     "fish": "fish",
     "git": "git",
     "groff": "groff",

@@ -136,3 +136,7 @@ def _add_json(images: tarfile.TarFile, name: str, value: object) -> None:
     entry = tarfile.TarInfo(name)
     entry.size = len(data)
     images.addfile(entry, io.BytesIO(data))
+
+
+if __name__ == "__main__":
+    archive()

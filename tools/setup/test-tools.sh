@@ -23,6 +23,10 @@ fetch_program() {  # PACKAGE FILE NAME: the package's file becomes .cache/NAME
   rm -rf "$scratch"
 }
 fetch_program docker.io /usr/bin/docker docker/docker
+fetch_program docker.io /usr/sbin/dockerd dockerd/dockerd
+fetch_program docker.io /usr/sbin/docker-proxy dockerd/docker-proxy
+fetch_program containerd /usr/bin/containerd dockerd/containerd
+fetch_program containerd /usr/bin/containerd-shim-runc-v2 dockerd/containerd-shim-runc-v2
 fetch_program openssh-server /usr/sbin/sshd ssh/sshd
 fetch_program haproxy /usr/sbin/haproxy haproxy/haproxy
 [ -x .cache/haproxy-13/haproxy ] || tools/setup/debian-13.sh "$PWD/.cache/haproxy-13" /usr/sbin/haproxy haproxy libcrypt1 \

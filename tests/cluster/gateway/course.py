@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -23,6 +24,7 @@ from flota.lab import Lab
 from flota.lab.busybox import write_archive
 from tests.cluster.images.registry import PASSWORD, USER, Registry
 from tests.cluster.waiting import wait_until
+from tests.needs import TOOLS
 
 HERE = Path(__file__).parent
 COURSE = HERE / "course.txt"
@@ -194,7 +196,8 @@ def play(machines: Machines, transcript: Path = COURSE) -> None:
 def real_docker(scratch: Path, workers: int) -> Iterator[Machines]:
     """A dockerd on each of 1 + `workers` machines, with busybox, in no swarm."""
     name = f"d{os.getpid()}"
-    command = ["/bin/sh", "-c", daemon_command(name)]
+    fetched = ":".join(str(Path(TOOLS[tool]).parent) for tool in ("dockerd", "runc"))
+    command = ["/bin/sh", "-c", f"PATH={shlex.quote(fetched)}:$PATH; {daemon_command(name)}"]
     with Lab.up(name, 1, workers, swarm=False, command=command) as lab:
         image = scratch / "busybox.tar"
         write_archive(image)

@@ -35,9 +35,8 @@ def migrate(node: LabNode, source: str, *more: str) -> subprocess.CompletedProce
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
 
 
-# dockerd comes with `make bench`: the set-up for tests installs no second engine on the machine.
 @pytest.mark.slow
-@pytest.mark.needs("dockerd", "docker")
+@pytest.mark.needs("dockerd", "docker", "runc")
 @pytest.mark.timeout(600)
 def test_a_docker_swarm_is_taken_over(make_lab: Callable[..., Lab], tmp_path: Path) -> None:
     node = make_lab(managers=1, workers=0).nodes["m1"]
