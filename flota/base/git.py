@@ -33,7 +33,10 @@ def passed_on() -> dict[str, str]:
 
 
 class Remote:
-    """One repository. `folder` is private and in memory: it gets the key of SSH. For `nested` see `programs.run`."""
+    """One repository. `folder` is private and in memory: it gets the key of SSH.
+
+    `nested` means that this process leads a process group that its parent kills; git then stays in that group.
+    """
 
     def __init__(self, url: str, credentials: bytes, known_hosts: str, folder: Path, nested: bool = False) -> None:
         self.url, self._hosts_file, self._nested = url, folder / "known_hosts", nested
@@ -86,7 +89,7 @@ class Remote:
         """The output of a command that takes at most `limit` seconds. Raises GitError."""
         try:
             status, output, errors = await programs.run(
-                ["git", *arguments], self._environment, self._folder, limit, nested=self._nested
+                ["git", *arguments], timeout=limit, env=self._environment, cwd=self._folder, own_group=not self._nested
             )
         except FileNotFoundError:
             raise GitError("git is not installed on the leader: apt-get install git") from None

@@ -10,7 +10,6 @@ import lzma
 import os
 import re
 import shutil
-import subprocess
 import sys
 import tarfile
 import tempfile
@@ -20,6 +19,7 @@ from typing import BinaryIO
 
 import zstandard
 
+from flota.base import blocking_programs
 from flota.v1.upgrades_pb2 import Package
 
 # A package has about 40 MB.
@@ -142,12 +142,9 @@ def _copy(source: Path, target: Path) -> None:
 
 def _run(*argv: str) -> str:
     try:
-        done = subprocess.run(
-            argv, capture_output=True, text=True, errors="replace", stdin=subprocess.DEVNULL, timeout=_PACK_TIMEOUT,
-            env=os.environ | {"LC_ALL": "C"},
-        )  # fmt: skip
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = blocking_programs.run(argv, timeout=_PACK_TIMEOUT, env=os.environ | {"LC_ALL": "C"})
+    except OSError as error:
         raise BadPackage(f"{argv[0]}: {error}") from None
-    if done.returncode:
-        raise BadPackage(done.stderr.strip().partition("\n")[0] or f"{argv[0]}: exit status {done.returncode}")
-    return done.stdout
+    if done.code:
+        raise BadPackage(done.errors.partition("\n")[0] or f"{argv[0]}: exit status {done.code}")
+    return done.output

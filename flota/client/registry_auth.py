@@ -9,12 +9,12 @@ from __future__ import annotations
 import base64
 import json
 import os
-import subprocess
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+from flota.base import blocking_programs
 from flota.client.errors import ClientError
 from flota.stacks.encodings import decoded
 
@@ -140,11 +140,11 @@ def _helper(config: dict[str, Any], registry: str) -> str:
 def _run_helper(helper: str, word: str, told: str) -> None:
     program = f"docker-credential-{helper}"
     try:
-        done = subprocess.run([program, word], input=told, capture_output=True, text=True, timeout=30)
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = blocking_programs.run([program, word], input=told, timeout=30)
+    except OSError as error:
         raise ClientError(f"credential helper {program}: {error}") from None
-    if done.returncode:
-        raise ClientError(f"credential helper {program}: {done.stdout.strip() or f'exit code {done.returncode}'}")
+    if done.code:
+        raise ClientError(f"credential helper {program}: {done.output.strip() or f'exit code {done.code}'}")
 
 
 def _stored(auths: dict[str, Any], registry: str) -> dict[str, str]:
@@ -184,15 +184,13 @@ def _helped(config: dict[str, Any], registry: str) -> dict[str, str]:
     if not helper:
         return {}
     try:
-        done = subprocess.run(
-            [f"docker-credential-{helper}", "get"], input=registry, capture_output=True, text=True, timeout=30
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = blocking_programs.run([f"docker-credential-{helper}", "get"], input=registry, timeout=30)
+    except OSError as error:
         raise ClientError(f"credential helper docker-credential-{helper}: {error}") from None
-    if done.returncode:
+    if done.code:
         return {}
     try:
-        answer = json.loads(done.stdout)
+        answer = json.loads(done.output)
     except ValueError:
         raise ClientError(f"credential helper docker-credential-{helper}: its answer is not JSON") from None
     if answer.get("Username") == "<token>":

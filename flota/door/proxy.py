@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.door.access_log import AccessLog
 from flota.door.admin import HAProxyError, ask, process_id, run_command
 from flota.door.configuration import Configuration
@@ -286,15 +287,13 @@ async def refusal(wanted: Configuration, directory: Path) -> str:
     # HAProxy 3.0 misreads a line that names a variable which is not set.
     env = os.environ | {"FLOTA_PROCESS": ".0"}
     try:
-        done = await asyncio.to_thread(
-            subprocess.run, command, env=env, capture_output=True, timeout=_LIMIT, check=False
-        )
-    except subprocess.TimeoutExpired:
+        done = await asyncio.to_thread(blocking_programs.run, command, timeout=_LIMIT, env=env)
+    except TimeoutError:
         return f"haproxy takes more than {_LIMIT:g} seconds to read it"
     finally:
         shutil.rmtree(directory, ignore_errors=True)
     where = rf"(config : )?(parsing )?\[?{re.escape(str(directory))}/(haproxy.cfg:\d+\]\s*:?\s*)?"
-    return re.sub(where, "", _first_alert(done.stderr.decode(errors="replace")))[:200] if done.returncode else ""
+    return re.sub(where, "", _first_alert(done.errors))[:200] if done.code else ""
 
 
 def _write(wanted: Configuration, directory: Path) -> None:

@@ -7,10 +7,10 @@ import hashlib
 import io
 import json
 import os
-import subprocess
 import tarfile
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.lab.errors import LabError
 
 REFERENCE = "busybox:latest"
@@ -57,7 +57,10 @@ def executable() -> Path:
 
 
 def _layer(busybox: Path) -> bytes:
-    applets = subprocess.run([busybox, "--list-full"], capture_output=True, text=True, check=True).stdout.split()
+    listed = blocking_programs.run([str(busybox), "--list-full"], timeout=60)
+    if listed.code:
+        raise LabError(f"{busybox} --list-full: {listed.last_error}")
+    applets = listed.output.split()
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as layer:
         for directory in _DIRECTORIES:

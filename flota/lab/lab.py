@@ -23,6 +23,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from flota.base import blocking_programs
 from flota.lab import busybox, cgroups, layout, machine, routers, wire
 from flota.lab.errors import LabError, NoSuchLab
 from flota.lab.init import Boot
@@ -106,7 +107,7 @@ class LabNode:
         """Run a command inside, its output caught. Raises LabError with the output when `check` and it failed."""
         try:
             done = self.run(argv, input, timeout)
-        except subprocess.TimeoutExpired:
+        except TimeoutError:
             raise LabError(f"{self.name}: {' '.join(argv)}: no end after {timeout} s") from None
         if check and done.returncode:
             told = (done.stderr + done.stdout).strip()
@@ -260,14 +261,8 @@ class Lab:
         process = one.pid
         if self.plan is not None and self.plan.command:
             raise LabError(f"lab {self.name} runs {self.plan.command[0]}, and no flota to upgrade")
-        found = (
-            subprocess.run(
-                [python, "-P", "-c", "import flota.node"], capture_output=True, text=True, check=False, cwd="/"
-            )
-            if python.exists()
-            else None
-        )
-        if found is None or found.returncode:
+        check = [str(python), "-P", "-c", "import flota.node"]
+        if not python.exists() or blocking_programs.run(check, timeout=300).code:
             raise LabError(f"invalid environment {str(environment)!r}: a virtual environment with flota is needed")
         before = one.daemon
         layout.set_interpreter(one.disk, python)

@@ -11,12 +11,12 @@ import ipaddress
 import json
 import os
 import re
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.lab import cgroups
 from flota.lab.errors import LabError
 from flota.lab.sites import Site, host_number, parse
@@ -200,8 +200,10 @@ def _free_subnet() -> str:
 
 def _taken() -> list[ipaddress.IPv4Network]:
     taken = [ipaddress.IPv4Network(plan.subnet) for lab in names() if (plan := Plan.read(lab))]
-    shown = subprocess.run(["ip", "-json", "-4", "route"], capture_output=True, text=True, check=True).stdout
-    for route in json.loads(shown or "[]"):
+    routes = blocking_programs.run(["ip", "-json", "-4", "route"], timeout=60)
+    if routes.code:
+        raise LabError(f"cannot list this machine's routes: {routes.last_error}")
+    for route in json.loads(routes.output or "[]"):
         with suppress(ValueError):
             network = ipaddress.IPv4Network(route["dst"], strict=False)
             taken.append(network)

@@ -6,9 +6,9 @@ node's death and nothing on the nodes can tell them from a broken network.
 """
 
 import ipaddress
-import subprocess
 from collections.abc import Collection, Sequence
 
+from flota.base import blocking_programs
 from flota.lab import layout
 from flota.lab.errors import LabError
 from flota.lab.sites import INTERNET, Site
@@ -16,13 +16,14 @@ from flota.lab.sites import INTERNET, Site
 _BRIDGE = "switch"
 _HOST_PORT = "host"
 _TABLE = "partitions"
+_TIMEOUT = 300.0
 
 
 def _run(argv: Sequence[str], script: str = "") -> str:
-    done = subprocess.run(argv, input=script, capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise LabError(f"the lab's network: {' '.join(argv)}: {done.stderr.strip() or done.returncode}")
-    return done.stdout
+    done = blocking_programs.run(argv, input=script, timeout=_TIMEOUT)
+    if done.code:
+        raise LabError(f"the lab's network: {' '.join(argv)}: {done.errors or done.code}")
+    return done.output
 
 
 def ip(lines: Sequence[str], pid: int | None = None) -> None:
@@ -120,8 +121,8 @@ def _nft(switch: int, rules: Sequence[str]) -> None:
 def remove_host_link(lab: str) -> None:
     """Take away this machine's end. No error when it is gone."""
     link = layout.host_link(lab)
-    done = subprocess.run(["ip", "link", "delete", "dev", link], capture_output=True, text=True, check=False)
+    done = blocking_programs.run(["ip", "link", "delete", "dev", link], timeout=_TIMEOUT)
     # The kernel may take it away meanwhile, with the namespace of its other end.
     gone = ("Cannot find device", "No such device")
-    if done.returncode and not any(words in done.stderr for words in gone):
-        raise LabError(f"cannot remove interface {link}: {done.stderr.strip()}")
+    if done.code and not any(words in done.errors for words in gone):
+        raise LabError(f"cannot remove interface {link}: {done.errors}")

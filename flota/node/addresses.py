@@ -17,12 +17,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from flota.base import programs
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.v1.local_pb2 import InitRequest, JoinRequest, RestoreRequest
 from flota.v1.process_pb2 import NodeRecord
 
 DEFAULT_PORT = 2377
 DEFAULT_LISTEN = f"0.0.0.0:{DEFAULT_PORT}"
+_LIST_TIMEOUT = 60.0
 # Virtual interfaces of containers, virtual machines and overlays: usually no other machine is reachable there.
 _INNER = frozenset({"vxlan", "wireguard", "tun", "dummy", "ipvlan", "macvtap", "geneve", "gre", "ipip", "sit"})
 # netdevice(7): asks for an interface's first IPv4 address. The structure has the name, and room for a sockaddr_in.
@@ -53,15 +55,14 @@ Interfaces = Callable[[], Awaitable[Sequence[Interface]]]
 async def machine_interfaces() -> list[Interface]:
     """The interfaces of this machine (of our network namespace). Raises FailedPrecondition."""
     try:
-        process = await asyncio.create_subprocess_exec(
-            "ip", "-json", "-details", "address", stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-        )
+        done = await programs.run(["ip", "-json", "-details", "address"], timeout=_LIST_TIMEOUT)
+    except TimeoutError:
+        raise FailedPrecondition(f"ip did not list this machine's addresses within {_LIST_TIMEOUT:g} s") from None
     except OSError as error:
         raise FailedPrecondition(f"cannot run ip (Debian's iproute2) to list addresses: {error.strerror}") from None
-    output, errors = await process.communicate()
-    if process.returncode:
-        raise FailedPrecondition(f"cannot list this machine's addresses: {errors.decode(errors='replace').strip()}")
-    return [_interface(link) for link in json.loads(output or "[]") if "UP" in link.get("flags", ())]
+    if done.code:
+        raise FailedPrecondition(f"cannot list this machine's addresses: {done.errors}")
+    return [_interface(link) for link in json.loads(done.stdout or "[]") if "UP" in link.get("flags", ())]
 
 
 def _interface(link: dict[str, object]) -> Interface:

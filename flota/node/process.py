@@ -60,8 +60,8 @@ def program(module: str) -> list[str]:
 
 
 async def execute(argv: Sequence[str], descriptors: Sequence[int] = ()) -> Process:
-    """Start a program."""
-    return await asyncio.create_subprocess_exec(
+    """Start a supervised child. It has no timeout: ChildProcess owns it for the life of the daemon."""
+    return await asyncio.create_subprocess_exec(  # noqa: TID251
         *argv,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,

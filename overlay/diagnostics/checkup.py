@@ -7,7 +7,6 @@ probes within a task's namespace run in a separate process.
 import asyncio
 import functools
 import json
-import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
@@ -16,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from flota.base import blocking_programs
 from flota.overlay.addresses import task_namespace, version_of
 from flota.overlay.diagnostics import probes
 from flota.overlay.diagnostics.trial import Overlay, on_trial_networks, try_path
@@ -189,15 +189,12 @@ class Checkup:
         ]
         found = CheckedName(task_id=task.id)
         try:
-            done = subprocess.run(
-                [*command, *(path.address for path in paths)],
-                stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_LIMIT, check=False,
-            )  # fmt: skip
-            answer = json.loads(done.stdout) if done.returncode == 0 else {}
-        except (OSError, ValueError, subprocess.TimeoutExpired) as error:
+            done = blocking_programs.run([*command, *(path.address for path in paths)], timeout=_LIMIT)
+            answer = json.loads(done.stdout) if done.code == 0 else {}
+        except (OSError, ValueError) as error:
             return CheckedName(task_id=task.id, error=str(error)), []
         if not answer:
-            said = done.stderr.strip().splitlines()
+            said = done.errors.splitlines()
             return CheckedName(task_id=task.id, error=said[-1] if said else "no answer"), []
         found.addresses.extend(answer["addresses"])
         found.error = answer["error"]
@@ -235,13 +232,9 @@ def read_tunnels(run_directory: Path) -> str:
     if not netns.exists():
         return ""
     try:
-        done = subprocess.run(
-            ["nsenter", f"--net={netns}", "wg", "show", "all", "dump"],
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_LIMIT, check=False,
-        )  # fmt: skip
-    except (OSError, subprocess.TimeoutExpired):
+        return blocking_programs.run(["nsenter", f"--net={netns}", "wg", "show", "all", "dump"], timeout=_LIMIT).output
+    except OSError:
         return ""
-    return done.stdout
 
 
 def _peers_in(dump: str) -> Iterator[list[str]]:

@@ -17,12 +17,12 @@ Blocking, for seconds if firewalld is busy: call it on a thread in the node's na
 import logging
 import re
 import socket
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from flota.base import blocking_programs
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.rules import TRANSFER_PORTS, UPLINK_PREFIX, WAN_PREFIX
 from flota.overlay.kernel import libnftables
@@ -205,11 +205,9 @@ def _firewalld() -> str | None:
 
 
 def run(command: list[str], said: str = "") -> tuple[str, str]:
-    """What a program prints, and its last word if it failed."""
+    """Return a program's output, and its last error line if it failed."""
     try:
-        done = subprocess.run(command, input=said, capture_output=True, text=True, timeout=_LIMIT, check=False)
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = blocking_programs.run(command, input=said, timeout=_LIMIT)
+    except OSError as error:
         return "", str(error)
-    if done.returncode:
-        return "", (done.stderr.strip().splitlines() or [f"exit status {done.returncode}"])[-1]
-    return done.stdout, ""
+    return ("", done.last_error) if done.code else (done.output, "")

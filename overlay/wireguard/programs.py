@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.overlay.errors import KernelRefused
 from flota.overlay.wireguard.wireguard_go import enlarge_buffers, steer
 
@@ -72,14 +73,12 @@ class Programs:
 def run(command: list[str]) -> str:
     """Its output. Raises KernelRefused."""
     try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_LIMIT, check=False
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = blocking_programs.run(command, timeout=_LIMIT)
+    except OSError as error:
         raise KernelRefused(command[0], 0, str(error)) from None
-    if done.returncode:
-        raise KernelRefused(" ".join(command[:3]), 0, done.stderr.strip() or f"exit status {done.returncode}")
-    return done.stdout
+    if done.code:
+        raise KernelRefused(" ".join(command[:3]), 0, done.errors or done.last_error)
+    return done.output
 
 
 @contextmanager

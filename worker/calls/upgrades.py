@@ -24,6 +24,7 @@ from typing import Any
 
 import structlog
 
+from flota.base import programs
 from flota.base.package_files import VERSION, running_version
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from flota.v1 import upgrades_pb2_grpc
@@ -204,25 +205,14 @@ async def _candidate() -> str:
 
 
 async def _run(*argv: str, limit: float = _LIMIT) -> str:
-    """What a program prints. Raises FailedPrecondition with its last line when it fails."""
+    """Return a program's output. Raises FailedPrecondition with its last line if it fails."""
     try:
-        process = await asyncio.create_subprocess_exec(
-            *argv, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            env=os.environ | {"LC_ALL": "C"}, start_new_session=True,
-        )  # fmt: skip
-    except OSError as error:
-        raise FailedPrecondition(f"{argv[0]} cannot be started: {error.strerror}") from None
-    try:
-        async with asyncio.timeout(limit):
-            out, err = await process.communicate()
+        done = await programs.run(argv, timeout=limit, env=os.environ | {"LC_ALL": "C"})
     except TimeoutError:
         raise FailedPrecondition(f"{argv[0]} was not done within {limit:.0f} s") from None
-    finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, 9)
-            await process.wait()
-    if process.returncode:
-        lines = (err or out).decode(errors="replace").strip().splitlines() or [f"exit status {process.returncode}"]
+    except OSError as error:
+        raise FailedPrecondition(f"{argv[0]} cannot be started: {error.strerror or error}") from None
+    if done.code:
+        lines = (done.errors or done.output.strip()).splitlines() or [done.last_error]
         raise FailedPrecondition(f"{argv[0]}: {lines[-1]}")
-    return out.decode(errors="replace")
+    return done.output

@@ -6,8 +6,9 @@ into the kernel at each start. Denials that are silent in Docker's profile appea
 """
 
 import shutil
-import subprocess
 from pathlib import Path
+
+from flota.base import blocking_programs
 
 NAME = "flota-default"
 # The name in specs for no profile, and Docker's name for the default one.
@@ -63,18 +64,13 @@ def load() -> None:
         raise NotLoaded("there is no apparmor_parser: apt-get install apparmor")
     try:
         daemon = _LABEL.read_text().partition(" (")[0].strip("\0\n") or UNCONFINED
-        done = subprocess.run(
-            [parser, "--replace", "--skip-cache", "--quiet"],
-            input=profile(daemon),
-            capture_output=True,
-            text=True,
-            errors="replace",
-            timeout=_TIMEOUT,
+        done = blocking_programs.run(
+            [parser, "--replace", "--skip-cache", "--quiet"], input=profile(daemon), timeout=_TIMEOUT
         )
-    except (OSError, subprocess.TimeoutExpired) as error:
+    except OSError as error:
         raise NotLoaded(str(error)) from None
-    if done.returncode:
-        raise NotLoaded(" ".join(done.stderr.split()) or f"apparmor_parser ended with {done.returncode}")
+    if done.code:
+        raise NotLoaded(" ".join(done.errors.split()) or f"apparmor_parser ended with {done.code}")
 
 
 def chosen(wanted: str, *, enabled: bool, default: bool) -> str:

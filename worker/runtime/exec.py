@@ -27,6 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from flota.base import programs
 from flota.base.background import cancel, to_the_end
 from flota.base.pipe import Pipe
 from flota.worker.runtime import process_tree, processes
@@ -169,7 +170,7 @@ class Command:
                 return
 
     async def _readable(self, descriptor: int) -> None:
-        waiting = asyncio.create_task(processes.readable(descriptor))
+        waiting = asyncio.create_task(programs.readable(descriptor))
         try:
             await asyncio.wait((waiting, self._reaped), return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -182,7 +183,7 @@ class Command:
             try:
                 rest = rest[os.write(self._stdin, rest) :]
             except BlockingIOError:
-                await processes.writable(self._stdin)
+                await programs.writable(self._stdin)
             except OSError as error:
                 if error.errno in (errno.EPIPE, errno.EIO):
                     return

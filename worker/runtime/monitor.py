@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from flota.base import small_files
+from flota.base import programs, small_files
 from flota.base.background import to_the_end
 from flota.base.stored import json_text, read_json, to_dataclass
 from flota.worker.runtime import processes
@@ -158,7 +158,7 @@ async def _answer(reports: int) -> int:
     """The pid of the container's first process, as reported by conmon. Raises ContainerError with conmon's message."""
     text = b""
     while True:
-        await processes.readable(reports)
+        await programs.readable(reports)
         chunk = os.read(reports, 1 << 16)
         text += chunk
         for line in text.splitlines(keepends=True):

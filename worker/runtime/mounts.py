@@ -12,13 +12,13 @@ import re
 import shutil
 import stat
 import struct
-import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
+from flota.base import blocking_programs
 from flota.base.threads import Threads
 
 MS_RDONLY = 1
@@ -170,7 +170,7 @@ def delete(directory: Path) -> None:
             return
         except RecursionError:
             # Containers can nest directories deeper than Python can recurse.
-            subprocess.run(["rm", "-rf", "--one-file-system", "--", str(directory)], check=False)
+            blocking_programs.run(["rm", "-rf", "--one-file-system", "--", str(directory)], timeout=3600.0)
         except OSError as error:
             # An ending monitor may write or rename a last file there meanwhile.
             if error.errno not in (errno.ENOTEMPTY, errno.ENOENT) or last:

@@ -10,9 +10,10 @@ import os
 import stat
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 
+from flota.base import programs
 from flota.base.background import to_the_end
 
 _OUTPUT_LIMIT = 64 << 10
@@ -25,33 +26,6 @@ class Completed:
 
     code: int
     output: str
-
-
-def _settle(done: asyncio.Future[None]) -> None:
-    if not done.done():
-        done.set_result(None)
-
-
-async def readable(descriptor: int) -> None:
-    """Wait until `descriptor` is readable (for a pidfd: until the process has ended)."""
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[None] = loop.create_future()
-    loop.add_reader(descriptor, _settle, done)
-    try:
-        await done
-    finally:
-        loop.remove_reader(descriptor)
-
-
-async def writable(descriptor: int) -> None:
-    """Wait until `descriptor` is writable, or its reader has closed it."""
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[None] = loop.create_future()
-    loop.add_writer(descriptor, _settle, done)
-    try:
-        await done
-    finally:
-        loop.remove_writer(descriptor)
 
 
 def parent(pid: int) -> int:
@@ -92,19 +66,11 @@ async def run(
     """
     output = os.memfd_create("output", os.MFD_CLOEXEC)
     try:
-        process = subprocess.Popen(  # noqa: ASYNC220 - a vfork; what takes time is the wait below
-            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env, pass_fds=pass_fds
-        )
-        try:
-            await finished(process, limit)
-        except BaseException:
-            process.kill()
-            # One that is stuck in a file system does not end even so; subprocess collects it later.
-            with suppress(TimeoutError):
-                await to_the_end(finished(process, _KILL_LIMIT))
-            raise
-        text = os.pread(output, most, 0).decode(errors="replace")
-        return Completed(process.returncode, text.strip())
+        async with programs.spawn(
+            command, timeout=limit, stdout=output, stderr=output, env=env, pass_fds=pass_fds, own_group=False
+        ) as child:
+            code = await child.wait()
+        return Completed(code, os.pread(output, most, 0).decode(errors="replace").strip())
     finally:
         os.close(output)
 
@@ -169,11 +135,5 @@ async def finished(process: subprocess.Popen[bytes], limit: float) -> None:
 
 async def ended(process: subprocess.Popen[bytes]) -> None:
     """Wait for a child's end without a limit, and collect its exit code."""
-    if process.poll() is not None:
-        return
-    descriptor = os.pidfd_open(process.pid)
-    try:
-        await readable(descriptor)
-    finally:
-        os.close(descriptor)
+    await programs.exited(process)
     process.wait()

@@ -11,6 +11,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from flota.base import programs
 from flota.base.background import to_the_end
 from flota.worker.runtime import bundle, mount_config, mounts, processes, rootfs, rootfs_paths
 from flota.worker.runtime.bundle import HostMount
@@ -115,7 +116,7 @@ class Workspace:
                 os.close(writer)
             try:
                 while True:
-                    await processes.readable(reader)
+                    await programs.readable(reader)
                     if not (chunk := os.read(reader, _CHUNK)):
                         break
                     await write(chunk)

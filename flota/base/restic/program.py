@@ -2,20 +2,17 @@
 
 import asyncio
 import json
-import os
 import shutil
 import signal
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 
-from flota.base.background import to_the_end
+from flota.base.background import cancel, to_the_end
+from flota.base.programs import DEVNULL, PIPE, Child
 from flota.base.restic.access import ResticError
 
 # SIGINT is the only signal after which restic 0.14 removes its lock.
 _WRAPPER = ("setpriv", "--pdeathsig", "INT", "nice", "-n", "10")
-_STOP_TIMEOUT = 10.0
-_MAX_LINE = 64 << 20
 _MAX_ERRORS = 16 << 10
 _MAX_REASON = 400
 _PROGRESS = ("total_files", "files_done", "bytes_done")
@@ -36,40 +33,40 @@ async def run(
     *,
     timeout: float,  # noqa: ASYNC109 - progress extends it
     cwd: Path | None = None,
-    stdin: int = asyncio.subprocess.DEVNULL,
-    stdout: int = asyncio.subprocess.PIPE,
+    stdin: int = DEVNULL,
+    stdout: int = PIPE,
 ) -> bytes:
     """The last line of output. `timeout` begins anew whenever restic reports progress. Raises ResticError."""
     if shutil.which(command[0]) is None:
         raise ResticError(f"{command[0]} is not installed: apt-get install {command[0]}")
     try:
-        process = await asyncio.create_subprocess_exec(
-            *_WRAPPER, *command, stdin=stdin, stdout=stdout, stderr=asyncio.subprocess.PIPE, cwd=cwd,
-            env={**environment, "RESTIC_PROGRESS_FPS": "0.2"}, start_new_session=True, limit=_MAX_LINE,
+        child = Child(
+            [*_WRAPPER, *command], stdin=stdin, stdout=stdout, stderr=PIPE, cwd=cwd,
+            env={**environment, "RESTIC_PROGRESS_FPS": "0.2"},
         )  # fmt: skip
     except OSError as error:
         raise ResticError(f"{command[0]} cannot be started: {error}") from None
     errors = bytearray()
-    reading = asyncio.create_task(_keep_end(process, errors), name="restic's errors")
+    reading = asyncio.create_task(child.stderr.keep_tail(errors, _MAX_ERRORS), name="restic's errors")
     try:
         async with asyncio.timeout(timeout) as limit:
-            last = await _last_line(process, limit, timeout)
-            await process.wait()
+            last = await _last_line(child, limit, timeout)
+            status = await child.wait()
             await asyncio.wait([reading])
     except TimeoutError:
         raise ResticError(f"no progress for {timeout:g} s: {reason(errors) or 'the target does not answer'}") from None
     finally:
-        await to_the_end(_stop(process, reading))
-    if process.returncode == _INCOMPLETE:
+        await to_the_end(_stop(child, reading))
+    if status == _INCOMPLETE:
         raise Incomplete(errors.decode(errors="replace").partition("\n")[0][:_MAX_REASON], last)
-    if process.returncode:
-        raise ResticError(reason(errors) or f"{command[0]} ended with status {process.returncode}")
+    if status:
+        raise ResticError(reason(errors) or f"{command[0]} ended with status {status}")
     return last
 
 
-async def _last_line(process: asyncio.subprocess.Process, limit: asyncio.Timeout, extension: float) -> bytes:
+async def _last_line(child: Child, limit: asyncio.Timeout, extension: float) -> bytes:
     last, progress = b"", None
-    while process.stdout is not None and (line := await process.stdout.readline()):
+    while line := await child.stdout.readline():
         if line.startswith(b'{"message_type":"status"'):
             status = json.loads(line)
             if progress != (progress := [status.get(key) for key in _PROGRESS]):
@@ -79,21 +76,11 @@ async def _last_line(process: asyncio.subprocess.Process, limit: asyncio.Timeout
     return last
 
 
-async def _keep_end(process: asyncio.subprocess.Process, kept: bytearray) -> None:
-    while process.stderr is not None and (chunk := await process.stderr.read(_MAX_ERRORS)):
-        kept += chunk
-        del kept[:-_MAX_ERRORS]
-
-
-async def _stop(process: asyncio.subprocess.Process, reading: "asyncio.Task[None]") -> None:
-    for send, number in ((os.kill, signal.SIGINT), (os.killpg, signal.SIGKILL)):
-        if process.returncode is None:
-            # One that waits for a share does not end even when killed.
-            with suppress(ProcessLookupError, TimeoutError):
-                send(process.pid, number)
-                await asyncio.wait_for(process.wait(), _STOP_TIMEOUT)
-    reading.cancel()
-    await asyncio.wait([reading])
+async def _stop(child: Child, reading: "asyncio.Task[None]") -> None:
+    # Keep reading standard error while restic removes its lock, so that a full pipe cannot block it.
+    await child.stop(signal.SIGINT)
+    await cancel(reading)
+    await child.aclose()
 
 
 def reason(errors: bytes | bytearray) -> str:

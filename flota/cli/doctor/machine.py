@@ -10,7 +10,6 @@ import ctypes
 import os
 import re
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.base.port_holders import holder
 from flota.cli.doctor.finding import Finding, failure, ok, warning
 from flota.specs.syntax.units import format_size
@@ -67,12 +67,10 @@ class Machine:
 
 def _run(command: Sequence[str]) -> tuple[int, str]:
     try:
-        done = subprocess.run(
-            command, capture_output=True, text=True, errors="replace", timeout=_TRIAL_SECONDS, stdin=subprocess.DEVNULL
-        )
-    except (OSError, subprocess.TimeoutExpired) as error:
+        done = blocking_programs.run(command, timeout=_TRIAL_SECONDS)
+    except OSError as error:
         return 127, str(error)
-    return done.returncode, done.stdout + done.stderr
+    return done.code, done.output + done.errors
 
 
 def _clock_is_synchronised() -> bool:

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from importlib.resources import files
 from pathlib import Path
 
+from flota.base import blocking_programs
+
 # The program in the units of the Debian package.
 _PACKAGED = "/usr/bin/flota"
 _PACKAGE = "flota.cli.machine"
@@ -23,16 +25,18 @@ _PLACES = {
     "60-flota.conf": ("sysctl.d/60-flota.conf",),
 }
 
+_PROGRAM_TIMEOUT = 3600.0
+
 Run = Callable[[Sequence[str]], tuple[int, str]]
 
 
 def run(command: Sequence[str]) -> tuple[int, str]:
     """Exit status and output of a program; 127 if it does not exist."""
     try:
-        done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        done = blocking_programs.run(command, timeout=_PROGRAM_TIMEOUT, stderr=subprocess.STDOUT)
     except FileNotFoundError as error:
         return 127, str(error)
-    return done.returncode, done.stdout
+    return done.code, done.output
 
 
 def needed_packages() -> list[str]:

@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from importlib.resources import files
 from pathlib import Path
 
+from flota.base import blocking_programs
 from flota.cli.session import warn
 from flota.client.addresses import DEFAULT_HOST, SSH, parts_of
 from flota.client.ssh import ssh_command
@@ -103,7 +104,7 @@ class Machine:
         # Files, not pipes: the shared connection's process may keep them open.
         with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             try:
-                process = await asyncio.create_subprocess_exec(
+                process = await asyncio.create_subprocess_exec(  # noqa: TID251 - base.programs needs Linux
                     *command, shlex.join(argv), stdin=asyncio.subprocess.PIPE, stdout=out, stderr=err
                 )
             except OSError as error:
@@ -135,12 +136,8 @@ class Machine:
     async def close(self) -> None:
         """End the shared connection, if there is one."""
         with suppress(OSError):
-            nowhere = asyncio.subprocess.DEVNULL
             ssh, *rest = ssh_command(self.destination, self._options)
-            process = await asyncio.create_subprocess_exec(
-                ssh, "-O", "exit", *rest, stdin=nowhere, stdout=nowhere, stderr=nowhere
-            )
-            await process.wait()
+            await asyncio.to_thread(blocking_programs.run, [ssh, "-O", "exit", *rest], timeout=_TIMEOUT)
 
 
 @asynccontextmanager

@@ -1,15 +1,15 @@
 """The leader's side of the talk with client.py, which runs as a separate process for each job."""
 
 import asyncio
-import json
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
 import structlog
 
+from flota.base import programs
 from flota.manager.controllers.acme import dns_command, records
 from flota.manager.controllers.acme.settings import Settings
 from flota.manager.store import Store
@@ -22,7 +22,6 @@ _log = structlog.get_logger("acme")
 _CLIENT = (sys.executable, "-P", "-m", "flota.manager.controllers.acme.client")
 # Seconds for an order, for any other job, for nodes to know what to answer, and for one node's answer.
 _ORDER_LIMIT, _LIMIT, _SPREAD, _ANSWER = 300.0, 60.0, 20.0, 2.0
-_MAX_LINE = 1 << 20
 # A replaced HAProxy, which lacks the answer, shares the port for a moment: a node must be right so often in a row.
 _IN_A_ROW, _INTERVAL = 6, 0.1
 Message = dict[str, Any]
@@ -52,8 +51,8 @@ async def obtain(secrets: records.Secrets, settings: Settings, host: str, replac
     }  # fmt: skip
     environment, presented = dict(settings.dns_environment), list[tuple[str, str]]()
     try:
-        async with _client(job, _ORDER_LIMIT + (dns_command.LIMIT if settings.dns_command else 0)) as (said, go_on):
-            async for message in said:
+        async with _client(job, _ORDER_LIMIT + (dns_command.LIMIT if settings.dns_command else 0)) as client:
+            async for message in _messages(client):
                 if "certificate" in message:
                     return str(message["certificate"] + message["key"]).encode()
                 if "path" in message:
@@ -65,7 +64,8 @@ async def obtain(secrets: records.Secrets, settings: Settings, host: str, replac
                 else:
                     await _note_account(secrets, settings, message)
                     continue
-                go_on()
+                with suppress(BrokenPipeError):
+                    await client.write(b"ready\n")
         raise Refused("the client ended without a word")
     finally:
         for record in presented:
@@ -75,8 +75,8 @@ async def obtain(secrets: records.Secrets, settings: Settings, host: str, replac
 
 async def update_contact(secrets: records.Secrets, settings: Settings) -> None:
     """Tell the server the account's e-mail address. Raises Refused."""
-    async with _client(_account_job(secrets.store, settings), _LIMIT) as (said, _):
-        async for message in said:
+    async with _client(_account_job(secrets.store, settings), _LIMIT) as client:
+        async for message in _messages(client):
             await _note_account(secrets, settings, message)
             if "contact" in message:
                 return
@@ -88,8 +88,8 @@ async def advice(settings: Settings, ari_ids: list[str]) -> dict[str, Message]:
     found = {}
     job = {"server": settings.server, "server_root": settings.server_root, "advice": ari_ids}
     try:
-        async with _client(job, _LIMIT) as (said, _):
-            async for message in said:
+        async with _client(job, _LIMIT) as client:
+            async for message in _messages(client):
                 found[message["advice"]] = message
     except Refused as refused:
         _log.warning("no advice on when to renew certificates", reason=refused.why)
@@ -120,41 +120,25 @@ async def _note_account(secrets: records.Secrets, settings: Settings, message: M
 
 
 @asynccontextmanager
-async def _client(
-    job: Mapping[str, Any], limit: float
-) -> AsyncIterator[tuple[AsyncIterator[Message], Callable[[], None]]]:
-    """The client's messages, and a function that tells it that a challenge is ready. Raises Refused."""
-    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+async def _client(job: Mapping[str, Any], limit: float) -> AsyncIterator[programs.Child]:
+    """Start the ACME client and send it a job. Raises Refused."""
     try:
-        process = await asyncio.create_subprocess_exec(
-            *_CLIENT, stdin=pipe, stdout=pipe, stderr=nothing, limit=_MAX_LINE
-        )
-    except OSError as error:
-        raise Refused(f"the ACME client does not start: {error}") from None
-    stdin, stdout = process.stdin, process.stdout
-    assert stdin is not None
-    assert stdout is not None
-    try:
-        stdin.write(f"{json.dumps(job)}\n".encode())
-        async with asyncio.timeout(limit):
-            yield _messages(stdout), lambda: stdin.write(b"ready\n")
+        async with programs.spawn(_CLIENT, timeout=limit, stdin=programs.PIPE, stderr=programs.DEVNULL) as client:
+            await client.send(job)
+            yield client
     except TimeoutError:
         raise Refused(f"no result within {limit:.0f} s") from None
-    finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                process.kill()
-        await process.communicate()
+    except OSError as error:
+        raise Refused(f"the ACME client does not start: {error}") from None
 
 
-async def _messages(lines: asyncio.StreamReader) -> AsyncIterator[Message]:
+async def _messages(client: programs.Child) -> AsyncIterator[Message]:
     try:
-        async for line in lines:
-            message: Message = json.loads(line)
+        while (message := await client.receive()) is not None:
             if "error" in message:
                 raise Refused(message["error"], message["retry_after"], message["for_all"])
             yield message
-    except ValueError as error:
+    except (ValueError, programs.TooMuchOutput) as error:
         raise Refused(f"the ACME client's answer cannot be read: {error}") from None
 
 

@@ -8,15 +8,13 @@ It is called like the programs of lego's `exec` provider, so existing ones work:
 Secrets with the label flota.front-door=dns give it environment variables, a NAME=VALUE a line.
 """
 
-import asyncio
 import os
-import signal
 from collections.abc import Mapping
-from contextlib import suppress
+
+from flota.base import programs
 
 # Seconds: DNS providers are slow.
 LIMIT = 300.0
-_MAX_WORDS = 1 << 16
 
 
 def variables(text: str) -> dict[str, str]:
@@ -26,33 +24,18 @@ def variables(text: str) -> dict[str, str]:
 
 
 async def run(command: str, action: str, record: str, value: str, environment: Mapping[str, str]) -> str:
-    """Why it failed, "" if it did not."""
-    words = (command, action, record, value)
+    """Run the DNS command; return the reason for its failure, or an empty string on success."""
+    said = bytearray()
     try:
-        process = await asyncio.create_subprocess_exec(
-            *words,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.STDOUT,
-            env=os.environ | environment,
-            start_new_session=True,
-        )
-    except OSError as error:
-        return f"the DNS command {command} does not run on this manager: {error.strerror}"
-    said = b""
-    try:
-        async with asyncio.timeout(LIMIT):
-            assert process.stdout is not None
-            while part := await process.stdout.read(_MAX_WORDS):
-                said = (said + part)[-_MAX_WORDS:]
-            status = await process.wait()
+        async with programs.spawn(
+            (command, action, record, value), timeout=LIMIT, stderr=programs.STDOUT, env=os.environ | environment
+        ) as child:
+            await child.stdout.keep_tail(said)
+            status = await child.wait()
     except TimeoutError:
         return f"the DNS command {command} {action} has not ended within {LIMIT:.0f} s"
-    finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
+    except OSError as error:
+        return f"the DNS command {command} does not run on this manager: {error.strerror}"
     if not status:
         return ""
     last = next((line for line in reversed(said.decode(errors="replace").splitlines()) if line.strip()), "")

@@ -42,7 +42,7 @@ class Repositories:
             environment = git.passed_on() | {"PYTHONPATH": ":".join(filter(None, sys.path))}
             try:
                 status, output, errors = await programs.run(
-                    command, environment, private, _READ_LIMIT, request.SerializeToString()
+                    command, timeout=_READ_LIMIT, input=request.SerializeToString(), env=environment, cwd=private
                 )
             except TimeoutError:
                 raise git.GitError(f"fetching and building took more than {_READ_LIMIT / 60:g} minutes") from None

@@ -1,12 +1,11 @@
 """The manager's side of sender.py, which runs as a separate process for each message."""
 
-import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import asdict
 
+from flota.base import programs
 from flota.manager.controllers.notifications.decide import Message
 
 _SENDER = (sys.executable, "-P", "-m", "flota.manager.controllers.notifications.sender")
@@ -32,23 +31,13 @@ async def url_error(url: str) -> str:
 
 
 async def _ask(job: dict[str, str]) -> str:
-    pipe = asyncio.subprocess.PIPE
     try:
-        process = await asyncio.create_subprocess_exec(
-            *_SENDER, stdin=pipe, stdout=pipe, stderr=asyncio.subprocess.DEVNULL
-        )
+        done = await programs.run(_SENDER, timeout=_LIMIT, input=json.dumps(job).encode(), stderr=programs.DEVNULL)
+    except TimeoutError:
+        raise NoAnswer(f"no answer within {_LIMIT:.0f} s") from None
     except OSError as error:
         raise NoAnswer(f"the sender does not start: {error}") from None
     try:
-        async with asyncio.timeout(_LIMIT):
-            output, _ = await process.communicate(json.dumps(job).encode())
-        return str(json.loads(output.splitlines()[-1])["error"])
-    except TimeoutError:
-        raise NoAnswer(f"no answer within {_LIMIT:.0f} s") from None
+        return str(json.loads(done.stdout.splitlines()[-1])["error"])
     except (ValueError, LookupError):
-        raise NoAnswer(f"the sender ended with status {process.returncode}") from None
-    finally:
-        if process.returncode is None:
-            with suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+        raise NoAnswer(f"the sender ended with status {done.code}") from None

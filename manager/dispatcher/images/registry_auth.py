@@ -13,6 +13,7 @@ from collections.abc import Mapping
 
 import structlog
 
+from flota.base import programs
 from flota.rpc.errors import Unavailable
 from flota.v1.image_references import ImageReference
 
@@ -20,7 +21,6 @@ _log = structlog.get_logger("dispatcher")
 # Seconds for a helper, and for which its answer is used again: many nodes pull at once.
 _LIMIT = 30.0
 _FRESH = 60.0
-_LONGEST = 1 << 16
 # How helpers say that the secret is a token.
 _TOKEN = "<token>"
 
@@ -61,24 +61,15 @@ class Helpers:
 async def _ask(helper: str, host: str) -> str:
     program = f"docker-credential-{helper}"
     try:
-        process = await asyncio.create_subprocess_exec(
-            program, "get", stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, limit=_LONGEST
-        )
-    except OSError as error:
-        raise Unavailable(f"credential helper {program} of this manager: {error.strerror}") from None
-    try:
-        async with asyncio.timeout(_LIMIT):
-            output, _ = await process.communicate(host.encode())
+        done = await programs.run([program, "get"], timeout=_LIMIT, input=host.encode(), stderr=None)
     except TimeoutError:
         raise Unavailable(f"credential helper {program} did not answer within {_LIMIT:g} s") from None
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    if process.returncode != 0:
-        # What it printed may be a secret.
-        raise Unavailable(f"credential helper {program} failed (exit code {process.returncode})")
-    return registry_auth(output, program, host)
+    except OSError as error:
+        raise Unavailable(f"credential helper {program} of this manager: {error.strerror or error}") from None
+    if done.code:
+        # The helper's output may contain a secret, so the error leaves it out.
+        raise Unavailable(f"credential helper {program} failed (exit code {done.code})")
+    return registry_auth(done.stdout, program, host)
 
 
 def registry_auth(answer: bytes, program: str, host: str) -> str:

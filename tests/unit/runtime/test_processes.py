@@ -6,6 +6,7 @@ import signal
 
 import pytest
 
+from flota.base.background import to_the_end
 from flota.worker.runtime import processes
 
 ENDLESS = ["/bin/sh", "-c", "echo said; exec sleep 1000"]
@@ -79,7 +80,7 @@ async def test_work_that_is_done_to_its_end() -> None:
         steps.append("ended")
         return "result"
 
-    task = asyncio.create_task(processes.to_the_end(work()))
+    task = asyncio.create_task(to_the_end(work()))
     for _ in range(3):
         await asyncio.sleep(0)
         task.cancel()
@@ -88,7 +89,7 @@ async def test_work_that_is_done_to_its_end() -> None:
     with pytest.raises(asyncio.CancelledError):
         await task
     assert steps == ["begun", "ended"]
-    assert await processes.to_the_end(work()) == "result"
+    assert await to_the_end(work()) == "result"
 
 
 async def test_an_error_of_work_done_to_its_end() -> None:
@@ -96,4 +97,4 @@ async def test_an_error_of_work_done_to_its_end() -> None:
         raise ValueError("no")
 
     with pytest.raises(ValueError, match="no"):
-        await processes.to_the_end(work())
+        await to_the_end(work())

@@ -46,7 +46,13 @@ class Snapshot:
         self.is_usable = True
         self.helper = Helper("flota.worker.volumes.copies.snapshot_program")
         pairs = [(str(volumes.mountpoint(name)), str(path)) for name, path in zip(names, paths, strict=True)]
-        self.helper.order(volumes=pairs)
+        self._unsent: list[object] = [{"volumes": pairs}]
+
+    async def send(self, **fields: object) -> None:
+        """Send a request to the helper. The list of volumes goes before the first request."""
+        self._unsent.append(fields)
+        while self._unsent:
+            await self.helper.send(self._unsent.pop(0))
 
     async def answer(self) -> dict[str, Any]:
         """Raises Unavailable."""
@@ -134,7 +140,7 @@ class Snapshots:
         Raises NoState; or Unavailable, OSError, after which the snapshot is of no further use.
         """
         try:
-            snapshot.helper.order(budget=budget)
+            await snapshot.send(budget=budget)
             await snapshot.answer()
             await self._last_pass(snapshot)
             done = await snapshot.answer()
@@ -166,7 +172,7 @@ class Snapshots:
                     raise Unavailable(str(error)) from None
                 frozen.append((one.group, "" if containers.is_paused(writer) else one.deadline_file))
                 stack.callback(containers.watchdogs.end_freeze, writer)
-            snapshot.helper.order(containers=frozen)
+            await snapshot.send(containers=frozen)
             try:
                 await snapshot.answer()
             except BaseException:

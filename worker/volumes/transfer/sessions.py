@@ -1,77 +1,52 @@
 """The worker's side of transfers: each end is a helper process, which lives as long as the block that opened it."""
 
-import json
+import asyncio
 import secrets
-import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from flota.base import programs
 from flota.base.background import to_the_end
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import Unavailable
 from flota.v1.volume_transfers_pb2 import PassProgress, ReceiveVolumeMessage, ReceiveVolumeRequest, TransferPeer
-from flota.worker.runtime import processes
 
 # Seconds for a killed helper to leave a system call, such as the sync of a busy disk.
 _END_LIMIT = 600.0
 
 
-class Helper:
-    """A helper process, which is started here and must be closed. Raises OSError."""
+class Helper(programs.Child):
+    """A helper process that reads and writes JSON lines. Raises OSError."""
 
     def __init__(self, module: str) -> None:
-        command = (sys.executable, "-P", "-X", "utf8", "-m", module)
-        self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
-        assert self._process.stdin is not None
-        assert self._process.stdout is not None
-        self._input, self._output = self._process.stdin, self._process.stdout
-        self._unread = b""
-
-    def order(self, **fields: object) -> None:
-        """A helper that has ended says why in `answer`."""
-        with suppress(BrokenPipeError):
-            self._input.write(json.dumps(fields).encode() + b"\n")
+        super().__init__((sys.executable, "-P", "-X", "utf8", "-m", module), stdin=programs.PIPE, own_group=False)
 
     async def answer(self) -> dict[str, Any]:
-        """Its next line; empty when it has ended in order. Raises Unavailable."""
-        while b"\n" not in self._unread:
-            await processes.readable(self._output.fileno())
-            if not (more := self._output.read(1 << 16)):
-                await self._ended()
-                if self._process.returncode:
-                    raise Unavailable(f"the transfer's process was ended (status {self._process.returncode})")
-                return {}
-            self._unread += more
-        line, _, self._unread = self._unread.partition(b"\n")
-        said: dict[str, Any] = json.loads(line)
-        if "error" in said:
-            raise Unavailable(said["error"])
-        return said
-
-    def kill(self) -> None:
-        """`answer` then fails."""
-        self._process.kill()
+        """Return the next message; empty after the helper has exited successfully. Raises Unavailable."""
+        if (message := await self.receive()) is None:
+            async with asyncio.timeout(_END_LIMIT):
+                if status := await self.wait():
+                    raise Unavailable(f"the transfer's process was ended (status {status})")
+            return {}
+        if "error" in message:
+            raise Unavailable(message["error"])
+        return message
 
     async def close(self) -> None:
-        """Returns when it writes no more."""
-        self.kill()
-        self._input.close()
-        self._output.close()
-        await self._ended()
-
-    async def _ended(self) -> None:
-        if self._process.poll() is None:
-            await processes.finished(self._process, _END_LIMIT)
+        """Kill the helper, and wait until it can no longer write to a volume. Raises TimeoutError."""
+        async with aclosing(self):
+            if not await self.stop(grace=_END_LIMIT):
+                raise TimeoutError
 
 
 @asynccontextmanager
 async def _helper(module: str, **first_order: object) -> AsyncIterator[Helper]:
     helper = Helper(f"flota.worker.volumes.transfer.{module}")
     try:
-        helper.order(**first_order)
+        await helper.send(first_order)
         yield helper
     finally:
         await to_the_end(helper.close())
@@ -88,7 +63,7 @@ class Sender:
 
         `settle`: see Differ.changes. Raises Unavailable.
         """
-        self._helper.order(epoch=epoch, serial=serial, settle=settle)
+        await self._helper.send({"epoch": epoch, "serial": serial, "settle": settle})
         while said := await self._helper.answer():
             yield PassProgress(**said)
             if said.get("done"):
