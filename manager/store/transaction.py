@@ -13,6 +13,7 @@ from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
+from flota.v1.features import Feature, refusal, supports
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
@@ -124,6 +125,16 @@ class Transaction:
         """The swarm's feature level."""
         cluster = next(iter(self.clusters), None)
         return cluster.feature_level if cluster is not None else 0
+
+    @property
+    def cluster(self) -> Cluster | None:
+        """The cluster object; None before the swarm is set up."""
+        return next(iter(self.clusters), None)
+
+    def check_feature(self, feature: Feature, what: str = "") -> None:
+        """Raises FailedPrecondition unless all managers support the feature. `what` replaces its name in the error."""
+        if not supports(self.cluster, feature):
+            raise FailedPrecondition(refusal(self.cluster, feature, what))
 
     def check_level(self, what: str, since: int) -> None:
         """Refuse what not all managers would understand. Raises FailedPrecondition."""

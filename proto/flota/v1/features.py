@@ -1,23 +1,74 @@
-"""The feature level of this release: a number that rises with each release that writes data unknown to older ones.
+"""Feature levels: what may be used while managers or nodes of an earlier release are still in the swarm.
 
-| level | what may be written from it on |
+Each release that writes data unknown to earlier ones has a higher level. Code asks `supports` about a named feature,
+and never compares levels or version strings itself. A field of a spec that needs a level declares it with the option
+`(since)` in its .proto file; a kind of object names its feature in manager/store/schema.py.
+
+| level | release |
 | --- | --- |
-| 1 | nothing new; from this release on, what is unknown is kept |
-| 2 | routes of services (the front door); ports of services that are published on one address of the nodes |
-| 3 | the audit log; registries that images of services may come from; floating addresses; services that sleep; tasks
-|   | that reserve all of a node's generic resources of a kind; ports that are published on one interface;
-|   | images without a registry that services call by their ids; networks in the nodes' LAN (macvlan, ipvlan);
-|   | further subnets of networks that are full |
-| 4 | services: deadlines and pauses of updates, tasks on standby, `lost_after`, schedules and runs, release commands,
-|   | canaries, autoscaling, following an image, how Docker's clients gave a spec and their updates without a change;
-|   | stacks: their revisions and runs, following a repository;
-|   | the front door: routers of labels, single sign-on, further options of routes, trusted proxies, ACME's external
-|   | account binding, profiles and retries of hosts;
-|   | volumes: homes, `on-loss`, moves, copies, leases, targets and plans of backups;
-|   | images: mirrors and insecure registries, which nodes have fetched an update's, those that only one node has;
-|   | networks: other address pools, renumbered networks, whether tunnels between nodes are required;
-|   | users: invitations, renewed certificates, the dashboard's route, single sign-on and sessions;
-|   | notifiers; Raft's ticks; the machines that had a node |
+| 1 to 3 | 0.1.0; from level 1 on, unknown fields and objects are kept |
+| 4 | 0.2.0 |
+| 5 | 0.3.0 |
 """
 
-LEVEL = 4
+from typing import NamedTuple
+
+from flota.v1.objects_pb2 import Cluster, Node
+
+LEVEL = 5
+# Nodes report the version of their release, not a level.
+_LEVEL_OF_RELEASE = {"0.1.": 3, "0.2.": 4}
+
+
+class Feature(NamedTuple):
+    """Something that releases below `level` do not understand. `what` names it in errors."""
+
+    level: int
+    what: str
+
+
+AUDIT_LOG = Feature(3, "the audit log")
+IMAGE_IDS = Feature(3, "an image that is referred to by its id")
+LAN_NETWORKS = Feature(3, "a network in the nodes' LAN")
+NETWORK_GROWTH = Feature(3, "a further subnet of a full network")
+
+BACKUPS = Feature(4, "a backup target")
+DASHBOARD_ACCESS = Feature(4, "a route of the dashboard")
+FOLLOWED_STACKS = Feature(4, "a stack that follows a repository")
+INVITATIONS = Feature(4, "an invitation")
+LOAD_REPORTS = Feature(4, "a node's report of its load")
+NOTIFIERS = Feature(4, "a notifier")
+PAUSED_UPDATES = Feature(4, "pausing an update")
+REGISTRY_SETTINGS = Feature(4, "a registry mirror or insecure registry of the swarm")
+ROUTERS = Feature(4, "a router of Traefik's labels")
+SCHEDULES = Feature(4, "a schedule")
+SPEC_AS_GIVEN = Feature(4, "a record of the spec that a Docker client sent")
+STACK_RUNS = Feature(4, "a stack that the managers deploy")
+STANDBY_TASKS = Feature(4, "a task on standby")
+SUBNET_CHANGES = Feature(4, "a change of address pools or subnets")
+TASK_CONFIRMATIONS = Feature(4, "a node's confirmation that a task is unchanged")
+USER_CERTIFICATES = Feature(4, "a further certificate of a user")
+VOLUME_HOMES = Feature(4, "the home of a volume")
+VOLUME_MOVES = Feature(4, "moving a volume")
+
+PROBLEM_LIST = Feature(5, "the list of problems")
+
+
+def supports(subject: Cluster | Node | None, feature: Feature) -> bool:
+    """Whether all managers of a cluster, or one node, understand the feature. False before a cluster exists."""
+    return _level(subject) >= feature.level
+
+
+def refusal(cluster: Cluster | None, feature: Feature, what: str = "") -> str:
+    """The error text for a feature that the cluster does not support yet. `what` replaces the feature's name."""
+    return (
+        f"{what or feature.what} needs feature level {feature.level}, and the swarm has {_level(cluster)}: "
+        "upgrade flota on all managers; the level rises ten minutes after the last"
+    )
+
+
+def _level(subject: Cluster | Node | None) -> int:
+    if isinstance(subject, Node):
+        version = subject.description.engine.version
+        return next((level for release, level in _LEVEL_OF_RELEASE.items() if version.startswith(release)), LEVEL)
+    return subject.feature_level if subject is not None else 0
