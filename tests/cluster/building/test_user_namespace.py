@@ -4,8 +4,8 @@ import tempfile
 from pathlib import Path
 
 from flota.v1.process_pb2 import SubordinateIds
+from tests.cluster.building.copy_cases import CONTEXT, ROWS
 from tests.cluster.building.node import Node
-from tests.cluster.building.test_files import CONTEXT, ROWS
 from tests.cluster.runtime.world import private_mounts
 
 

@@ -12,30 +12,14 @@ from flota.rpc.backups import read_backup
 from flota.v1.control_pb2 import (
     CreateBackupRequest,
     CreateSecretRequest,
-    CreateServiceRequest,
     ListSecretsRequest,
-    ListServicesRequest,
 )
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.local_pb2 import InfoResponse, RestoreRequest, RestoreResponse
 from flota.v1.local_pb2_grpc import LocalStub
-from flota.v1.specs_pb2 import ClusterSpec, SecretSpec, ServiceSpec
+from flota.v1.specs_pb2 import ClusterSpec, SecretSpec
+from tests.cluster.daemon.commands import create_service, services
 from tests.cluster.daemon.daemons import MANAGER, WORKER, Daemon, eventually, is_ready, refusal
-
-
-async def create_service(daemon: Daemon, name: str) -> None:
-    spec = ServiceSpec()
-    spec.annotations.name = name
-    spec.task.container.image = "busybox"
-    spec.replicated.replicas = 0
-    async with daemon.channel() as channel:
-        await ControlStub(channel).CreateService(CreateServiceRequest(spec=spec))
-
-
-async def services(daemon: Daemon) -> set[str]:
-    async with daemon.channel() as channel:
-        answer = await ControlStub(channel).ListServices(ListServicesRequest())
-    return {service.spec.annotations.name for service in answer.services}
 
 
 async def back_up(daemon: Daemon) -> bytes:

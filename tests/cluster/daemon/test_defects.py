@@ -3,9 +3,8 @@
 import asyncio
 
 from flota.v1.objects_pb2 import ManagerStatus
+from tests.cluster.daemon.commands import create_service, flota
 from tests.cluster.daemon.daemons import Daemon, eventually, is_voter
-from tests.cluster.daemon.test_backup import create_service
-from tests.cluster.daemon.test_quorum import flota
 
 REASON = "the Raft member ended by an error: KeyError: 'poison'"
 

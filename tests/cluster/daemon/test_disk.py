@@ -13,8 +13,8 @@ import pytest
 
 from flota.v1.local_pb2 import InfoResponse
 from flota.v1.specs_pb2 import ClusterSpec
+from tests.cluster.daemon.commands import create_service, services
 from tests.cluster.daemon.daemons import Daemon, eventually, is_refused, is_voter, refusal
-from tests.cluster.daemon.test_backup import create_service, services
 
 FULL = "No space left on device"
 

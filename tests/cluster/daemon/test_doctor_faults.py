@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from flota.lab import Lab, LabNode
-from tests.cluster.daemon.test_new_addresses import answers, renumber, serve
-from tests.cluster.mesh.test_site_faults import faults, go_back, on_the_wire
-from tests.cluster.mesh.test_sites import SERVER
+from tests.cluster.daemon.addresses import answers, renumber, serve
+from tests.cluster.mesh.sites import SERVER, faults, go_back, on_the_wire
 from tests.cluster.waiting import wait_until
 from tests.needs import TOOLS
 

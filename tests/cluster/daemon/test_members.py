@@ -9,6 +9,7 @@ from flota.node.node import NO_SWARM, NOT_MANAGER
 from flota.rpc.auth.tokens import JoinToken
 from flota.v1.local_pb2 import InfoResponse
 from tests.addresses import free_address
+from tests.cluster.daemon.commands import create_service
 from tests.cluster.daemon.daemons import (
     MANAGER,
     WORKER,
@@ -20,7 +21,6 @@ from tests.cluster.daemon.daemons import (
     mute_address,
     refusal,
 )
-from tests.cluster.daemon.test_backup import create_service
 
 
 async def test_a_swarm_begins_and_is_joined(daemons: list[Daemon]) -> None:

@@ -9,34 +9,8 @@ import subprocess
 import pytest
 
 from flota.lab import Lab, LabNode
+from tests.cluster.daemon.addresses import answers, renumber, serve, server
 from tests.cluster.waiting import wait_until
-
-
-def renumber(node: LabNode) -> str:
-    """A new DHCP lease."""
-    old = node.address
-    network, _, number = old.rpartition(".")
-    new = f"{network}.{int(number) + 40}"
-    node.exec(["sh", "-c", f"ip address del {old}/24 dev eth0; ip address add {new}/24 dev eth0"])
-    return new
-
-
-def serve(manager: LabNode, on: LabNode) -> str:
-    """A web server; gives its process."""
-    manager.flota(
-        "service", "create", "-q", "--name", "web", "--constraint", f"node.hostname=={on.name}", "-p", "8080:80",
-        "busybox", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin",
-    )  # fmt: skip
-    return server(on)
-
-
-def server(node: LabNode) -> str:
-    return node.exec(["pgrep", "-f", "^busybox httpd"], check=False).stdout
-
-
-def answers(asker: LabNode, address: str) -> bool:
-    asking = ["curl", "-sf", "--noproxy", "*", "-m", "1", "-o", "/dev/null", f"http://{address}:8080/busybox"]
-    return asker.exec(asking, check=False).returncode == 0
 
 
 def nodes(manager: LabNode, form: str = "{{.Hostname}} {{.Status}} {{.Address}}") -> list[str]:

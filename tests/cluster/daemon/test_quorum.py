@@ -1,30 +1,9 @@
 """Two of three managers are gone: what the command line says, and how one that is left goes on with everything."""
 
 import asyncio
-import sys
-from dataclasses import dataclass
 
-from tests.cluster.daemon.daemons import ROOT, Daemon, eventually, is_voter
-from tests.cluster.daemon.test_backup import create_service
-
-
-@dataclass(frozen=True)
-class Ran:
-    status: int
-    out: str
-    err: str
-
-
-async def flota(daemon: Daemon, *argv: str) -> Ran:
-    """The command line, as a person on that machine runs it."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "flota.cli", "-H", f"unix://{daemon.run}/flota.sock", *argv,
-        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=ROOT,
-    )  # fmt: skip
-    out, err = await process.communicate()
-    # These daemons share the machine's hostname, and `node ls` warns of that.
-    said = [line for line in err.decode().splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
-    return Ran(process.returncode or 0, out.decode(), "".join(said))
+from tests.cluster.daemon.commands import create_service, flota
+from tests.cluster.daemon.daemons import Daemon, eventually, is_voter
 
 
 async def test_without_a_quorum_people_are_told_what_is_known_who_is_missing_and_what_to_do(

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 import grpc
 import grpc.aio
 
+from tests.cluster.daemon.commands import create_service, services
 from tests.cluster.daemon.daemons import Daemon, eventually, is_ready, is_voter
-from tests.cluster.daemon.test_backup import create_service, services
 
 
 class Client:

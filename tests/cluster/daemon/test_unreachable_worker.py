@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
+from tests.cluster.daemon.commands import flota
 from tests.cluster.daemon.daemons import Daemon
-from tests.cluster.daemon.test_quorum import flota
 
 
 @pytest.mark.slow

@@ -221,3 +221,8 @@ class Door(Visitor):
             process.kill()
             process.wait()
         self._runner.close()
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.door.pebble import pebble
-from tests.cluster.door.test_front_door import HOST, Visitor, acme, asked, create, swarm
-from tests.cluster.mesh.test_published_ports import own_address
+from tests.cluster.door.swarms import HOST, Visitor, acme, asked, create, swarm
+from tests.cluster.mesh.web import own_address
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

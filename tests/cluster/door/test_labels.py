@@ -11,7 +11,7 @@ import pytest
 
 from flota.lab import Lab
 from tests.cluster.door.loopback import APR1
-from tests.cluster.door.test_front_door import HAPROXY
+from tests.cluster.door.swarms import HAPROXY
 from tests.cluster.waiting import wait_until
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.needs("haproxy")]

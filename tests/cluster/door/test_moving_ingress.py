@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from flota.lab import LabNode
-from tests.cluster.door.test_front_door import HOST, Visitor, asked, create, request, swarm
+from tests.cluster.door.swarms import HOST, Visitor, asked, create, request, swarm
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

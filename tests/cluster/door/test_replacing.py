@@ -15,8 +15,8 @@ from flota.door.model import State, Target
 from flota.door.proxy import Proxy, close
 from flota.specs.syntax.routes import parse_route
 from tests.certificates import certificate_for
-from tests.cluster.door.test_front_door import HAPROXY
-from tests.cluster.door.test_rules import free_port
+from tests.cluster.door.loopback import free_port
+from tests.cluster.door.swarms import HAPROXY
 
 pytestmark = pytest.mark.needs("haproxy")
 

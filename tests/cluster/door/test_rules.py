@@ -28,7 +28,8 @@ from flota.door.configuration import configuration
 from flota.door.model import State, Target
 from flota.specs.rules.routes import check_route
 from flota.specs.syntax.routes import parse_route
-from tests.cluster.door.test_front_door import HAPROXY
+from tests.cluster.door.loopback import free_port
+from tests.cluster.door.swarms import HAPROXY
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.needs("haproxy")
@@ -124,11 +125,6 @@ def door(tmp_path: Path) -> Iterator[Callable[..., Ask]]:
         process.wait()
     program.shutdown()
     program.server_close()
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def basic(name: str, password: str) -> str:

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from tests.cluster.door.test_front_door import HOST, Visitor, asked, create, swarm
+from tests.cluster.door.swarms import HOST, Visitor, asked, create, swarm
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 from flota.lab import busybox
 from tests.cluster.backups.servers import sshd
 from tests.cluster.dashboard.scene import chromium, dashboard, visit
-from tests.cluster.following.test_following import Shop
+from tests.cluster.following.shop import Shop
 from tests.cluster.images.registry import PASSWORD, USER, Registry
 from tests.cluster.swarm import Swarm
 from tests.unit.images.making import MadeImage

@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 from flota.lab import Lab, machine
-from tests.cluster.gateway.course import DEBIAN
+from tests.cluster.gateway.prometheus import PROMETHEUS
 from tests.cluster.waiting import wait_until
 
-PROMETHEUS = DEBIAN.parents[1] / "prometheus/prometheus"
 # As docs/docker-api.md shows it; the seconds are for tests.
 CONFIGURATION = """
 global: {scrape_interval: 1s}

@@ -8,7 +8,7 @@ import pytest
 from flota.lab import Lab, LabNode
 from flota.lab.busybox import write_archive
 from tests.cluster.gateway.course import DEBIAN, Machines
-from tests.cluster.mesh.test_published_ports import HEALTH, PROGRAM, answers
+from tests.cluster.mesh.web import HEALTH, PROGRAM, answers
 from tests.cluster.waiting import wait_until
 
 IDS = "containers:1000000:65536"

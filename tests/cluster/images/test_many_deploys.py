@@ -1,9 +1,9 @@
-"""A thousand deploys with `--build` on small disks: all succeed, and the last ones can be rolled back to."""
+"""Many deploys with `--build` on small disks: all succeed, and the last ones can be rolled back to."""
 
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,8 +14,6 @@ from flota.lab import Lab
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
-DEPLOYS = int(os.environ.get("FLOTA_DEPLOYS", "1000"))
-LAYER = 300_000
 COMPOSE = """services:
   web: {image: "app:${TAG}", build: ., command: sleep 999, stop_grace_period: 0s}
 """
@@ -38,8 +36,11 @@ def small_disk(lab: Lab, name: str, size: str) -> Iterator[Path]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(7200)
-def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Path, monkeypatch, capfd) -> None:
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("deploys", "layer_size"), [(80, 900_000), pytest.param(1000, 300_000, marks=pytest.mark.soak)]
+)
+def test_many_deploys_on_small_disks(make_lab, tmp_path, monkeypatch, capfd, deploys, layer_size) -> None:
     lab = make_lab(1, 1)
     m1 = lab.nodes["m1"]
     (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY data /\n")
@@ -47,8 +48,8 @@ def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Pat
     with small_disk(lab, "m1", "60m") as disk, small_disk(lab, "w1", "30m"), Swarm(lab) as swarm:
         wait_until(lambda: swarm.ready() == {"m1", "w1"}, "both nodes")
         fullest = 0.0
-        for number in range(DEPLOYS):
-            (tmp_path / "data").write_bytes(os.urandom(LAYER))
+        for number in range(deploys):
+            (tmp_path / "data").write_bytes(os.urandom(layer_size))
             # Most get a tag of their own, as from a commit's hash; the others take one from an earlier image.
             monkeypatch.setenv("TAG", str(number) if number % 4 else "latest")
             status = main(["-H", m1.host, "stack", "deploy", "--build", "-d", "-c", f"{tmp_path}/compose.yml", "shop"])
@@ -66,7 +67,7 @@ def test_many_deploys_on_small_disks(make_lab: Callable[..., Lab], tmp_path: Pat
             return [(task.spec.container.image.partition("@")[0], sum(swarm.running("shop_web").values()))
                     for task in swarm.tasks("shop_web")] == [(image, 1)]  # fmt: skip
 
-        tags = [str(number) if number % 4 else "latest" for number in (DEPLOYS - 1, DEPLOYS - 2)]
+        tags = [str(number) if number % 4 else "latest" for number in (deploys - 1, deploys - 2)]
         wait_until(lambda: runs(f"app:{tags[0]}"), "the last version")
         m1.flota("service", "rollback", "-d", "shop_web")
         wait_until(lambda: runs(f"app:{tags[1]}"), "the one before")

@@ -3,7 +3,6 @@
 import asyncio
 import tarfile
 import threading
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, suppress
 from itertools import count
@@ -23,8 +22,9 @@ from flota.worker.images.nodes import relaying, serving
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.proxy import Proxy, proxy
 from tests.cluster.images.registry import Registry, registry_auth
+from tests.cluster.images.serving import served
 from tests.unit.images.making import MadeImage, sha256, tar
-from tests.unit.images.test_other_nodes import Cluster
+from tests.unit.images.nodes import Cluster
 
 pytestmark = pytest.mark.needs("root")
 
@@ -72,14 +72,6 @@ async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(60):
         while not condition():  # noqa: ASYNC110 - files have no event
             await asyncio.sleep(0.02)
-
-
-def served(way: Proxy) -> Counter[str]:
-    """Bytes by blob."""
-    found: Counter[str] = Counter()
-    for one in way.sent:
-        found[one.path.rpartition("/")[2]] += one.bytes
-    return found
 
 
 def hold_half(way: Proxy) -> threading.Event:

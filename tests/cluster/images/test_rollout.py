@@ -12,7 +12,7 @@ from flota.v1.control_pb2 import ListServicesRequest
 from flota.v1.types_pb2 import TaskState, UpdateStatus
 from tests.cluster.images.proxy import proxy
 from tests.cluster.images.registry import Registry
-from tests.cluster.images.test_relaying import served
+from tests.cluster.images.serving import served
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 from tests.unit.images.making import MadeImage, sha256, tar

@@ -7,8 +7,8 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.worker.images.store import ImageStore
 from tests.cluster.images.registry import Registry, registry_auth
 from tests.unit.control.cluster import Cluster
+from tests.unit.control.signatures import require
 from tests.unit.control.specs import create_service
-from tests.unit.control.test_signatures import require
 from tests.unit.images.making import MadeImage, directory, tar
 from tests.unit.images.signing import Signatures, SigningKey
 

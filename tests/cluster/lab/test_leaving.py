@@ -22,7 +22,7 @@ from flota.v1.control_pb2 import WatchRequest
 from flota.v1.control_pb2_grpc import ControlStub
 from flota.v1.dispatcher_pb2 import WorkerReport
 from flota.v1.dispatcher_pb2_grpc import DispatcherStub
-from tests.cluster.mesh.test_published_ports import MOUNTS, STRICT
+from tests.cluster.mesh.web import MOUNTS, STRICT
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

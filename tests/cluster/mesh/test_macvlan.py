@@ -13,7 +13,7 @@ from docker.types import IPAMConfig, IPAMPool
 from flota.lab import Lab, LabNode
 from flota.lab.layout import ipv6_of
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.mesh.test_published_ports import PROGRAM, answers
+from tests.cluster.mesh.web import PROGRAM, answers
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

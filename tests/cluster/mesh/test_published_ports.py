@@ -3,11 +3,8 @@
 import json
 import subprocess
 import sys
-import urllib.error
-import urllib.request
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import docker
 import docker.errors
@@ -15,44 +12,12 @@ import docker.types
 import pytest
 
 from flota.lab import Lab, LabError
+from tests.cluster.mesh.web import HEALTH, HERE, MOUNTS, PROGRAM, STRICT, answers, ask, own_address
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 # A lab, and then an update with a limit of its own.
 pytestmark = pytest.mark.timeout(300)
-
-# Says who it is, which version, and whom it sees.
-SERVER = (
-    "mkdir -p /www/cgi-bin; cd /www/cgi-bin;"
-    r' printf "#!/bin/sh\necho\necho \$HOSTNAME \$REMOTE_ADDR\n" > who; chmod +x who;'
-    " export HOSTNAME; trap 'exit 0' TERM; httpd -f -p 80 -h /www & wait"
-)
-PROGRAM = ("busybox:latest", "sh", "-c", SERVER)
-HEALTH = (
-    *("--health-cmd", "wget -q -O /dev/null http://127.0.0.1/cgi-bin/who"),
-    *("--health-interval", "5s", "--health-start-period", "120s", "--health-start-interval", "200ms"),
-)
-
-
-def ask(address: str, port: int = 8080) -> tuple[str, str]:
-    """(who answered, whom it saw)."""
-    host = f"[{address}]" if ":" in address else address
-    with urllib.request.urlopen(f"http://{host}:{port}/cgi-bin/who", timeout=5) as answer:
-        who, seen = answer.read().decode().split()
-    return who, seen.strip("[]").removeprefix("::ffff:")
-
-
-def answers(address: str, port: int = 8080) -> bool:
-    try:
-        return bool(ask(address, port))
-    except OSError:
-        return False
-
-
-def own_address(node: str) -> str:
-    """How this machine, a client outside of the swarm, is known to the node with that address."""
-    route = subprocess.run(["ip", "-o", "route", "get", node], capture_output=True, text=True, check=True)
-    return route.stdout.split(" src ")[1].split()[0]
 
 
 @pytest.fixture
@@ -60,16 +25,6 @@ def swarm(make_lab: Callable[..., Lab]) -> Iterator[Swarm]:
     """One manager and two workers."""
     with Swarm(make_lab(1, 2, heartbeat=2.0)) as swarm:
         yield swarm
-
-
-# This machine's Python and the server beside this file: told to stop it listens no longer.
-HERE = Path(__file__).parent
-STRICT = ("busybox:latest", "/usr/bin/python3", "/srv/server.py", "80")
-MOUNTS = tuple(
-    part
-    for source, target in (("/usr", "/usr"), ("/lib", "/lib"), ("/lib64", "/lib64"), (str(HERE), "/srv"))
-    for part in ("--mount", f"type=bind,source={source},target={target},readonly")
-)
 
 
 def create(swarm: Swarm, *flags: str, program: tuple[str, ...] = PROGRAM) -> None:

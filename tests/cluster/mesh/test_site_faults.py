@@ -1,6 +1,5 @@
 """Swarms in several places when something is missing, blocked, rebooted or turned on late."""
 
-import json
 import re
 import sys
 from collections.abc import Callable
@@ -8,19 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from flota.lab import Lab, LabNode, machine, wire
+from flota.lab import Lab
 from flota.v1.node_reach import TUNNEL_RANGES
-from tests.cluster.mesh.test_sites import SERVER, WATCH
+from tests.cluster.mesh.sites import SERVER, WATCH, faults, go_back, on_the_wire
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
-from tests.released import disks
 
 pytestmark = pytest.mark.slow
 MakeLab = Callable[..., Lab]
-
-
-def on_the_wire(lab: Lab, *command: str, input: str | None = None) -> str:
-    return wire.inside(machine.find(lab.name)["switch"], ["nft", *command], input)
 
 
 def packets_in_the_clear(lab: Lab) -> int:
@@ -32,15 +26,6 @@ def packets_in_the_clear(lab: Lab) -> int:
 
 def serve_everywhere(lab: Lab) -> None:
     lab.nodes["m1"].flota("service", "create", "-q", "--name", "web", "--mode", "global", "-p", "8080:80", *SERVER)
-
-
-def go_back(lab: Lab, node: str, directory: Path) -> Path:
-    """Have a node run the second release, with the lab's image; gives its environment."""
-    earlier, image = disks.release(directory, disks.SECOND), str(directory / "busybox.tar")
-    lab.nodes["m1"].flota("image", "save", "-o", image, "busybox:latest")
-    lab.upgrade(node, earlier)
-    lab.nodes[node].flota("image", "load", "-i", image)
-    return earlier
 
 
 def unanswered(swarm: Swarm) -> set[tuple[str, str]]:
@@ -58,11 +43,6 @@ def unanswered(swarm: Swarm) -> set[tuple[str, str]]:
         inside = ["nsenter", f"--net=/run/flota/netns/{task.id}", "sh", "-c", " ".join([*pings, "wait"])]
         lost |= {(here, there) for there in swarm.lab.nodes[here].exec(inside).stdout.split()}
     return lost
-
-
-def faults(node: LabNode, *command: str) -> str:
-    rows = json.loads(node.flota(*command, "--format", "json", check=False))
-    return "\n".join(f"{row['what']} → {row['advice']}" for row in rows if row["verdict"] == "failure")
 
 
 def test_a_node_without_wireguard_sends_nothing_in_the_clear_and_all_say_why(make_lab: MakeLab) -> None:

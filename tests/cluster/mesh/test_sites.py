@@ -10,21 +10,13 @@ import pytest
 from flota.lab import Lab, machine, wire
 from flota.v1.node_reach import tunnel_address_of
 from tests.cluster.labs import lab_up
+from tests.cluster.mesh.sites import SERVER, WATCH
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("sites")
-SERVER = ("busybox:latest", "busybox", "httpd", "-f", "-p", "80", "-h", "/bin")
 # Of the networks plain and secret.
 MTUS = (1370, 1290)
-# Not doctor's probes of the port, which have one byte.
-WATCH = """table bridge watch {
-    counter clear {}
-    chain forward {
-        type filter hook forward priority 0;
-        udp dport 4789 udp length > 9 counter name clear
-    }
-}"""
 
 
 @pytest.fixture(scope="module")

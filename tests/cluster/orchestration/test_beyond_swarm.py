@@ -15,7 +15,7 @@ from flota.lab import Lab
 from flota.v1.control_pb2 import ListTasksRequest
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import TASK_STATE_RUNNING
-from tests.cluster.mesh.test_published_ports import HEALTH, HERE, MOUNTS, STRICT, answers
+from tests.cluster.mesh.web import HEALTH, HERE, MOUNTS, STRICT, answers
 from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 

@@ -14,15 +14,11 @@ import pytest
 
 from flota.overlay.wireguard.keys import tunnel_address
 from flota.v1.objects_pb2 import Network, Task
-from flota.v1.types_pb2 import Driver
+from tests.cluster.overlay.encryption import crypted
 from tests.cluster.overlay.machines import Machines, Node, network, peer, removal, run, task, update
 from tests.cluster.waiting import wait_until
 
 SECRET = "so-nobody-reads-this-on-the-wire"
-
-
-def crypted(number: int) -> Network:
-    return network(number, f"secret{number}", driver=Driver(name="overlay", options={"encrypted": ""}))
 
 
 @pytest.fixture

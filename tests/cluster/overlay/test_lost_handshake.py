@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.overlay.encryption import crypted
 from tests.cluster.overlay.machines import Machines, peer, task, update
-from tests.cluster.overlay.test_encryption import crypted
 
 TRIAL = """
 import sys

@@ -13,10 +13,10 @@ from flota.cli.doctor.firewall import firewall
 from flota.cli.doctor.machine import Machine
 from flota.v1.mac_addresses import mac_of
 from tests.cluster.overlay.clusters import Running
+from tests.cluster.overlay.dual_stack import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, Cluster
+from tests.cluster.overlay.ingress import takes_part
 from tests.cluster.overlay.machines import Machines, Node, peer, run, task, update
 from tests.cluster.overlay.programs import ASK
-from tests.cluster.overlay.test_ipv6 import APP, CLIENT_IPV4, INGRESS, PUBLISHED, WEBS, Cluster
-from tests.cluster.overlay.test_publish import takes_part
 from tests.cluster.waiting import wait_until
 
 # Seconds within which what others took away is back.

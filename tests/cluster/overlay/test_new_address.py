@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
+from tests.cluster.overlay.encryption import crypted
 from tests.cluster.overlay.machines import Machines, network, peer, task, update
-from tests.cluster.overlay.test_encryption import crypted
 from tests.cluster.waiting import wait_until
 
 

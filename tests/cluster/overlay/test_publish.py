@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from flota.v1.dispatcher_pb2 import NetworkPeer, NetworkService
+from flota.v1.dispatcher_pb2 import NetworkService
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import PortConfig
 from tests.cluster.overlay import usrsctp
 from tests.cluster.overlay.clusters import Running, fixture_of
-from tests.cluster.overlay.machines import Machines, Node, network, peer, removal, run, task, update
+from tests.cluster.overlay.ingress import APP, INGRESS, takes_part
+from tests.cluster.overlay.machines import Machines, Node, peer, removal, run, task, update
 from tests.cluster.overlay.programs import ASK, ASK_UDP, HOLD, READ, SEND, SERVER
 from tests.cluster.waiting import wait_until
 
-INGRESS, APP = network(0, "ingress", ingress=True), network(1, "app")
 # web.1 and web.2 are on ingress and app, and run on b and c; nothing runs on a.
 WEBS = [
     task(f"web{number}", "web", number, (APP, f"10.90.1.{10 + number}/24"), (INGRESS, f"10.90.0.{10 + number}/24"))
@@ -98,11 +98,6 @@ class Cluster(Running):
 
 def places(one: Task) -> list[Network]:
     return [place for place in (APP, INGRESS) if any(on.network_id == place.id for on in one.networks)]
-
-
-def takes_part(node: Node) -> NetworkPeer:
-    """A node of the mesh, whether it has a task or not."""
-    return NetworkPeer(network_id=INGRESS.id, task_id=node.node_id, node_id=node.node_id, vtep=node.address)
 
 
 def ask_from(node: Node, address: str, port: int = 8080) -> str:

@@ -12,7 +12,7 @@ from flota.worker.runtime.container import BadContainer, Exit, Phase
 from flota.worker.runtime.machine import CGROUPS, RuntimeUnavailable
 from flota.worker.runtime.runtime import Runtime
 from tests.cluster.runtime.world import World, eventually
-from tests.cluster.worker.test_restart import programs_below
+from tests.cluster.worker.leaks import programs_below
 from tests.needs import TOOLS, require
 
 

@@ -58,3 +58,11 @@ def processes() -> Iterator[tuple[str, str]]:
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             yield (entry / "comm").read_text().strip(), os.readlink(entry / "ns/mnt")
+
+
+def programs_below(directory: Path) -> list[str]:
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            found.append((process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace"))
+    return [words for words in found if f"{directory}/run/" in words]

@@ -1,65 +1,21 @@
 """What containers of a real worker say, asked for through the real broker."""
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from flota.rpc.channels import node_channel
-from flota.v1.logs_pb2 import LogStream, SubscribeLogsRequest
-from flota.v1.logs_pb2_grpc import LogsStub
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.logs_pb2 import LogStream
+from flota.v1.objects_pb2 import Service
 from flota.v1.types_pb2 import Driver, TaskState
 from flota.worker.logs.files import LogFile
+from tests.cluster.worker.log_readers import Person, touch
 from tests.cluster.worker.machine import TIMEOUT, Cluster, eventually, seconds
-from tests.unit.dispatcher.swarm import MANAGER
 
 RUNNING, COMPLETE = TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
 ENDED = COMPLETE, TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
-
-
-class Person:
-    """Somebody who asks for logs."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._swarm = cluster.swarm
-
-    async def logs(
-        self,
-        *tasks: Task,
-        follow: bool = False,
-        until: int = 0,
-        tail: int | None = None,
-        heard: Callable[[int], None] = lambda _: None,
-    ) -> list[tuple[int, str]]:
-        """Streams and texts; those of the service without tasks, and no more than `until` of them if that is set.
-
-        `heard` is told how many there are so far.
-        """
-        request = SubscribeLogsRequest()
-        request.selector.task_ids.extend(task.id for task in tasks)
-        request.selector.service_ids.extend([] if tasks else ["svc"])
-        request.options.follow = follow
-        if tail is not None:
-            request.options.tail = tail
-        found: list[tuple[int, str]] = []
-        async with node_channel(self._swarm.identity("m9", MANAGER), self._swarm.address) as channel:
-            async with asyncio.timeout(TIMEOUT):
-                async for message in LogsStub(channel).SubscribeLogs(request):
-                    assert not message.warnings
-                    found += [(line.stream, line.data.decode()) for line in message.messages]
-                    heard(len(found))
-                    if until and len(found) >= until:
-                        break
-        return found
-
-
-def touch(path: str) -> None:
-    """Let a container go on."""
-    Path(path).touch()
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 from random import Random
 from urllib.request import urlopen
@@ -15,6 +14,7 @@ import pytest
 from flota.v1.local_pb2 import AgentStatusRequest, ListImagesRequest, RemoveAllTasksRequest, WatchSessionRequest
 from flota.v1.objects_pb2 import Network, Task
 from flota.v1.types_pb2 import HealthConfig, IpamConfig, Mount, NetworkAttachment, NodeState, TaskState
+from tests.cluster.worker.leaks import programs_below
 from tests.cluster.worker.machine import Cluster, alive, eventually, seconds
 
 READY, RUNNING, COMPLETE = TaskState.TASK_STATE_READY, TaskState.TASK_STATE_RUNNING, TaskState.TASK_STATE_COMPLETE
@@ -265,14 +265,6 @@ async def test_promtool_takes_its_metrics(cluster: Cluster) -> None:
     complaints = (said.stdout + said.stderr).decode().splitlines()
     # What others have named is as they have it.
     assert [line for line in complaints if not line.startswith(("container_", "engine_daemon_", "swarm_"))] == []
-
-
-def programs_below(directory: Path) -> list[str]:
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            found.append((process / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace"))
-    return [words for words in found if f"{directory}/run/" in words]
 
 
 async def test_a_worker_that_cannot_work_says_why(cluster: Cluster) -> None:

@@ -1,7 +1,6 @@
 """A world for scheduled jobs: services go through the real operations, and every task that is made is noted."""
 
 import asyncio
-import functools
 from contextlib import asynccontextmanager
 from datetime import datetime
 
@@ -16,7 +15,6 @@ from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import TaskState
 from flota.v1.users_pb2 import Owner
 from tests.simulation.orchestration.world import Faults, World
-from tests.simulation.virtual_time import run
 
 HOURLY = 'replicated_job {} schedule { cron: "0 * * * *" }'
 
@@ -91,16 +89,6 @@ async def jobs(nodes=2, seed=1):
     async with Jobs(seed, Faults(step=(0.01, 0.05))).alive(nodes) as world:
         await asyncio.sleep(60)
         yield world
-
-
-def story(test):
-    """Run an async test on virtual time."""
-
-    @functools.wraps(test)
-    def on_virtual_time(**arguments):
-        run(test(**arguments))
-
-    return on_virtual_time
 
 
 async def change_cluster(world, change):

@@ -13,10 +13,9 @@ from flota.manager.operations import services
 from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Service, Task
 from tests.simulation.orchestration.releases import Releases
-from tests.simulation.orchestration.test_unreachable_nodes import story
+from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.weather import Weather
-
-REQUESTS = {"replicas_min": "2", "replicas_max": "30", "target_requests": "50"}
+from tests.simulation.orchestration.web import REQUESTS
 
 
 async def running(world: Weather, **flags) -> Releases:

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
+from tests.simulation.orchestration.budget import drains_and_updates
 from tests.simulation.orchestration.bugs import BUDGETS, STORMS, WEATHER
-from tests.simulation.orchestration.test_budget import story
-from tests.simulation.orchestration.test_chaos import ALWAYS, storm
-from tests.simulation.orchestration.test_weather import weather
+from tests.simulation.orchestration.chaos import ALWAYS, storm
+from tests.simulation.orchestration.storms import weather
 from tests.simulation.virtual_time import run
 
 # Where the search begins, so that it need not be long.
@@ -44,7 +44,7 @@ def test_what_is_promised_is_broken_by_the_bug(bug: str, monkeypatch: pytest.Mon
     for where, name, other in BUDGETS[bug]():
         monkeypatch.setattr(where, name, other)
     first = FIRST.get(bug, 0)
-    assert first_seed_that_fails(story, range(first, first + 25)) is not None, f"no seed showed {bug}"
+    assert first_seed_that_fails(drains_and_updates, range(first, first + 25)) is not None, f"no seed showed {bug}"
 
 
 @pytest.mark.parametrize("bug", WEATHER)

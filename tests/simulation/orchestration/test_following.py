@@ -11,9 +11,9 @@ from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
 from flota.v1.local_pb2 import ResolveImageResponse
 from tests.simulation.orchestration.followed import digest, followed
-from tests.simulation.orchestration.scheduled import story
+from tests.simulation.orchestration.receiver import Receiver
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.test_notifications import Receiver
+from tests.simulation.scenes import on_virtual_time
 
 DB = 'db: {image: "db:16"}'
 FOLLOWS = "x-flota: {follow_image: true}"
@@ -32,7 +32,7 @@ async def notified(world):
 
 
 @pytest.mark.parametrize("seed", seeds(1))
-@story
+@on_virtual_time
 async def test_each_commit_is_deployed_once_whatever_leaders_come(seed):
     async with followed(seed) as world:
         await world.follow(shop(0), every={"seconds": 5})
@@ -52,7 +52,7 @@ async def test_each_commit_is_deployed_once_whatever_leaders_come(seed):
 
 
 @pytest.mark.parametrize("more", ["", "deploy: {update_config: {failure_action: rollback}}"])
-@story
+@on_virtual_time
 async def test_a_failed_commit_is_reported_once_and_a_force_push_back_resolves_it(more):
     async with followed() as world:
         receiver = await notified(world)
@@ -69,7 +69,7 @@ async def test_a_failed_commit_is_reported_once_and_a_force_push_back_resolves_i
         assert (world.state, receiver.take()) == (("synced", "c1"), [f"Resolved: {line}"])
 
 
-@story
+@on_virtual_time
 async def test_a_branch_that_stays_away_is_reported_and_removes_nothing():
     async with followed() as world:
         receiver = await notified(world)
@@ -84,7 +84,7 @@ async def test_a_branch_that_stays_away_is_reported_and_removes_nothing():
         assert (len(receiver.take()), world.state, world.running()) == (1, ("synced", "c1"), tasks)
 
 
-@story
+@on_virtual_time
 async def test_a_dropped_service_is_no_drift_and_survives_a_rollback():
     async with followed() as world:
         await world.follow(shop(1), undo_drift=True)
@@ -95,7 +95,7 @@ async def test_a_dropped_service_is_no_drift_and_survives_a_rollback():
         assert (world.state, world.task_ids("db"), world.service("shop_extra")) == (("failed", "c2"), db, None)
 
 
-@story
+@on_virtual_time
 async def test_tags_are_resolved_only_for_new_names_and_a_commit_waits_for_its_image():
     async with followed() as world:
         await world.follow(shop(1))
@@ -113,7 +113,7 @@ async def test_tags_are_resolved_only_for_new_names_and_a_commit_waits_for_its_i
         )
 
 
-@story
+@on_virtual_time
 async def test_an_image_that_was_changed_by_hand_is_drift_until_the_next_sync():
     async with followed() as world:
         await world.follow(shop(1))
@@ -125,7 +125,7 @@ async def test_an_image_that_was_changed_by_hand_is_drift_until_the_next_sync():
         assert (world.state, world.container().image) == (("synced", "c1"), f"app:1@{digest('1')}")
 
 
-@story
+@on_virtual_time
 async def test_a_followed_digest_survives_the_stacks_rollback_and_a_bad_one_is_tried_once():
     async with followed() as world:
         receiver = await notified(world)
@@ -146,7 +146,7 @@ async def test_a_followed_digest_survives_the_stacks_rollback_and_a_bad_one_is_t
         assert (world.container().image, world.task_ids("web")) == (f"app:1@{digest('2')}", tasks)
 
 
-@story
+@on_virtual_time
 async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limits():
     async with followed() as world:
         for name in "abc":
@@ -162,7 +162,7 @@ async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limi
         assert sorted(texts) == [f"service {name} cannot follow its image: too many requests" for name in "abc"]
 
 
-@story
+@on_virtual_time
 async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
     async with followed() as world:
         await world.follow(shop(1, FOLLOWS))
@@ -172,7 +172,7 @@ async def test_a_nodes_copy_of_the_tag_is_no_new_digest():
         assert (world.task_ids("web"), bool(world.service("shop_web").followed_image.error)) == (tasks, True)
 
 
-@story
+@on_virtual_time
 async def test_a_canary_may_take_longer_than_a_deploy_may_stand_still():
     async with followed() as world:
         more = "x-flota: {routes: [web.test], canary: '10%:20m', canary_too_few: continue}"
@@ -183,7 +183,7 @@ async def test_a_canary_may_take_longer_than_a_deploy_may_stand_still():
         assert (world.state, world.container().env) == (("synced", "c2"), ["V=2"])
 
 
-@story
+@on_virtual_time
 async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
     async with followed() as world:
         more = "x-flota: {routes: [web.test], replicas_max: 9, target_requests: 10}"
@@ -196,7 +196,7 @@ async def test_a_commit_leaves_the_number_of_an_autoscaled_service_alone():
         assert (world.state, len(world.task_ids("web"))) == (("failed", "c2"), 4)
 
 
-@story
+@on_virtual_time
 async def test_a_dead_node_holds_up_neither_a_commit_nor_an_image():
     async with followed() as world:
         more = f"deploy: {{mode: global}}, {FOLLOWS}"
@@ -211,7 +211,7 @@ async def test_a_dead_node_holds_up_neither_a_commit_nor_an_image():
             assert images == {f"app:1@{digest(version)}"}
 
 
-@story
+@on_virtual_time
 async def test_commits_that_come_during_a_deploy_wait_and_only_the_last_is_deployed():
     async with followed() as world:
         more = "deploy: {replicas: 2, update_config: {delay: 10m}}"

@@ -12,11 +12,17 @@ from flota.specs.services.replicas import replicas_of
 from flota.v1.objects_pb2 import Secret
 from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.releases import Releases
-from tests.simulation.orchestration.test_autoscaling import REQUESTS
-from tests.simulation.orchestration.test_release_interruptions import versions_of_replicas
-from tests.simulation.orchestration.test_releases import COMPLETED, PAUSED, ROLLED_BACK, running, untouched
-from tests.simulation.orchestration.test_unreachable_nodes import story
+from tests.simulation.orchestration.rollouts import (
+    COMPLETED,
+    PAUSED,
+    ROLLED_BACK,
+    running,
+    untouched,
+    versions_of_replicas,
+)
+from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.weather import Weather
+from tests.simulation.orchestration.web import REQUESTS
 
 
 def crash(program) -> None:

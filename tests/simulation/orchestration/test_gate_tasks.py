@@ -4,9 +4,9 @@ import asyncio
 
 from flota.manager.dispatcher.networks.peers import Endpoint, is_ready, peers_of
 from flota.v1.objects_pb2 import Task
-from tests.simulation.orchestration.test_homes import set_swarm
-from tests.simulation.orchestration.test_releases import running
-from tests.simulation.orchestration.test_unreachable_nodes import story
+from tests.simulation.orchestration.homes import set_swarm
+from tests.simulation.orchestration.rollouts import running
+from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.weather import Weather
 
 

@@ -6,50 +6,22 @@ from collections import defaultdict
 
 import pytest
 
-from flota.manager.control.tasks import shown_with_node
 from flota.manager.orchestrator.lost_nodes import replacing
 from flota.manager.orchestrator.update import plan as update_plan
 from flota.manager.volumes import homes
-from flota.v1.objects_pb2 import Cluster
-from flota.v1.types_pb2 import Mount, NodeAvailability, OnLoss, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
+from flota.v1.types_pb2 import NodeAvailability, RebalancePolicy, UpdateConfig, UpdateStatus, Volume
 from flota.worker.tasks.tasks import Tasks
+from tests.simulation.orchestration.homes import DRAIN, EMPTY, database, errors, machines, set_swarm
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.test_unreachable_nodes import away, story
-from tests.simulation.orchestration.test_weather import Storm, is_calm
+from tests.simulation.orchestration.stories import away, story
+from tests.simulation.orchestration.storms import Storm, is_calm
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
 from tests.simulation.virtual_time import run
 
-WAIT, EMPTY = OnLoss.ON_LOSS_WAIT, OnLoss.ON_LOSS_EMPTY
-DRAIN = NodeAvailability.NODE_AVAILABILITY_DRAIN
-
-
-async def set_swarm(world: Weather, *, on_loss=WAIT, level=4) -> None:
-    def change(tx) -> None:
-        cluster = Cluster()
-        cluster.CopyFrom(next(iter(tx.clusters)))
-        cluster.spec.volume_on_loss, cluster.feature_level = on_loss, level
-        tx.update(cluster)
-
-    await world.store.update(change)
-
-
-def database(world: Weather, name: str, source: str = "data", replicas: int = 1, on=None, **mount):
-    spec = world.spec(name, replicas, on=on)
-    spec.task.container.mounts.add(type=Mount.TYPE_VOLUME, source=source, target="/data", **mount)
-    return spec
-
 
 async def report(world: Weather, machine, name: str = "data") -> None:
     await world.change_node(machine.id, lambda node: node.description.volumes.append(Volume(name=name)))
-
-
-def machines(world: Weather, service_id: str) -> list:
-    return [program.machine for program in world.programs(service_id)]
-
-
-def errors(world: Weather, service_id: str) -> str:
-    return " ".join(shown_with_node(task, world.store).status.error for task in world.tasks(service_id))
 
 
 async def update(world: Weather, service_id: str, change=lambda spec: spec.task.container.env.append("A=1")) -> None:

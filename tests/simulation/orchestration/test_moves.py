@@ -14,10 +14,11 @@ from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.objects_pb2 import VolumeMove
 from flota.v1.types_pb2 import NodeAvailability, OnLoss, UpdateStatus, Volume
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse, PassProgress
+from tests.simulation.orchestration.homes import DRAIN, database, machines, set_swarm
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.test_homes import DRAIN, database, machines, set_swarm
 from tests.simulation.orchestration.weather import Weather
 from tests.simulation.orchestration.world import Faults
+from tests.simulation.scenes import in_scene
 from tests.simulation.virtual_time import run
 
 ACTIVE = NodeAvailability.NODE_AVAILABILITY_ACTIVE
@@ -138,18 +139,15 @@ async def swarm(nodes: int = 3, seed: int = 1, faults: Faults | None = None):
         assert not disks.faults
 
 
-def story(test):
-    """The test gets a world with a database, its disks, the service's id and its machine."""
+@asynccontextmanager
+async def database_scene():
+    """Yield a simulated swarm with a database, its disks, the service's ID and the machine that runs it."""
+    async with swarm() as (world, disks):
+        db = await world.deploy(database(world, "db"))
+        yield world, disks, db, machines(world, db)[0]
 
-    def in_a_world(case) -> None:
-        async def main() -> None:
-            async with swarm() as (world, disks):
-                db = await world.deploy(database(world, "db"))
-                await test(world, disks, db, machines(world, db)[0], case)
 
-        run(main())
-
-    return in_a_world
+with_database = in_scene(database_scene, provided=4)
 
 
 def other(world: Weather, home):
@@ -157,7 +155,7 @@ def other(world: Weather, home):
 
 
 @pytest.mark.parametrize("case", ["command", "drain", "constraint", "label"])
-@story
+@with_database
 async def test_a_task_runs_during_the_copy_and_goes_on_with_its_data(world, disks, db, home, case) -> None:
     def constrain(text):
         def change(spec) -> None:
@@ -188,7 +186,7 @@ async def test_a_task_runs_during_the_copy_and_goes_on_with_its_data(world, disk
 
 
 @pytest.mark.parametrize("case", ["measure", "image", "pass", "last pass", "adopt", "adopt's answer", "room"])
-@story
+@with_database
 async def test_a_drain_that_fails_keeps_the_service_running_and_tries_again(world, disks, db, home, case) -> None:
     disks.fails, disks.free = (lambda call: call == case), 1 if case == "room" else 1 << 40
     await world.set_availability(home.id, DRAIN)
@@ -202,7 +200,7 @@ async def test_a_drain_that_fails_keeps_the_service_running_and_tries_again(worl
 
 
 @pytest.mark.parametrize("case", [VolumeMove.PHASE_COPYING, VolumeMove.PHASE_STOPPING, VolumeMove.PHASE_ARRIVED])
-@story
+@with_database
 async def test_the_next_leader_finishes_a_move(world, disks, db, home, case) -> None:
     await disks.move("data", target := other(world, home))
     while disks.last().phase != case:  # noqa: ASYNC110 - virtual time
@@ -215,7 +213,7 @@ async def test_the_next_leader_finishes_a_move(world, disks, db, home, case) -> 
 
 
 @pytest.mark.parametrize("case", ["active again", "shutdown"])
-@story
+@with_database
 async def test_a_volume_stays_when_its_node_will_be_back(world, disks, db, home, case) -> None:
     if case == "shutdown":
         world.promises._drained_at[home.id] = world.clock.now()
@@ -232,7 +230,7 @@ async def test_a_volume_stays_when_its_node_will_be_back(world, disks, db, home,
 
 
 @pytest.mark.parametrize("case", ["stopped", "cache"])
-@story
+@with_database
 async def test_a_drain_takes_the_volume_of_a_stopped_service_and_no_cache(world, disks, db, home, case) -> None:
     if case == "stopped":
         await world.update(db, lambda spec: setattr(spec.replicated, "replicas", 0))
@@ -247,7 +245,7 @@ async def test_a_drain_takes_the_volume_of_a_stopped_service_and_no_cache(world,
 
 
 @pytest.mark.parametrize("case", ["constraint", "memory"])
-@story
+@with_database
 async def test_a_node_that_cannot_run_a_reader_is_refused(world, disks, db, home, case) -> None:
     reader, target = database(world, "reader", read_only=True), other(world, home)
     reader.task.resources.reservations.memory_bytes = 1 << 30
@@ -261,7 +259,7 @@ async def test_a_node_that_cannot_run_a_reader_is_refused(world, disks, db, home
 
 
 @pytest.mark.parametrize("case", ["backup-1"])
-@story
+@with_database
 async def test_no_task_stops_while_a_backup_has_the_volume(world, disks, db, home, case) -> None:
     await disks.move("data", target := other(world, home))
     disks.users = [case]

@@ -11,7 +11,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from flota.manager.clock import timestamp
 from flota.manager.controllers.notifications import conditions, decide
-from flota.manager.controllers.notifications.loop import Notifications
 from flota.manager.operations import files, notifiers, services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
 from flota.specs.notifications import TOPICS
@@ -20,37 +19,13 @@ from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Node, Secret
 from flota.v1.types_pb2 import NodePressure, NodeState
 from flota.v1.users_pb2 import User, UserRole
-from tests.simulation.orchestration.scheduled import HOURLY, change_cluster, jobs, story
+from tests.simulation.orchestration.receiver import Receiver
+from tests.simulation.orchestration.scheduled import HOURLY, change_cluster, jobs
 from tests.simulation.orchestration.seeds import seeds
+from tests.simulation.scenes import on_virtual_time
 
 DOWN, READY = NodeState.NODE_STATE_DOWN, NodeState.NODE_STATE_READY
 BAD = 'task { container { image: "bad" } }'
-
-
-class Receiver:
-    def __init__(self, world):
-        self.world, self.messages, self.error, self.attempts = world, [], "", 0
-        self.loop = None
-
-    async def deliver(self, url, message):
-        self.attempts += 1
-        if "hangs" in url:
-            await asyncio.sleep(60)
-            return "no answer"
-        if not self.error:
-            self.messages.append(message)
-        return self.error
-
-    def lead(self):
-        """Another leader takes over."""
-        if self.loop is not None:
-            self.loop.cancel()
-        self.loop = self.world._group.create_task(Notifications(self.world.operations, self.deliver).run())
-
-    def take(self):
-        lines = [line for message in self.messages for line in message.body.splitlines()]
-        self.messages.clear()
-        return lines
 
 
 @asynccontextmanager
@@ -78,7 +53,7 @@ def test_every_topic_has_a_check():
 
 
 @pytest.mark.parametrize("seed", seeds(1))
-@story
+@on_virtual_time
 async def test_a_lost_node_is_reported_once_and_its_return_once_whatever_leaders_come(seed):
     async with notified(seed=seed) as (world, receiver):
 
@@ -104,7 +79,7 @@ async def test_a_lost_node_is_reported_once_and_its_return_once_whatever_leaders
         assert receiver.take() == [f"Resolved: {line}"]
 
 
-@story
+@on_virtual_time
 async def test_a_node_that_comes_and_goes_all_day_is_no_flood():
     async with notified() as (world, receiver):
         for _ in range(20):
@@ -125,7 +100,7 @@ async def test_a_node_that_comes_and_goes_all_day_is_no_flood():
         assert [line.startswith("Resolved") for line in lines] == [True, False] * 39 + [True]
 
 
-@story
+@on_virtual_time
 async def test_hundreds_of_lost_nodes_are_one_short_message():
     async with notified("node") as (world, receiver):
         nodes = [Node(id=f"n{number}") for number in range(300)]
@@ -137,7 +112,7 @@ async def test_hundreds_of_lost_nodes_are_one_short_message():
         assert (message.title, len(message.body.splitlines())) == ("flota: 101 new", 21)
 
 
-@story
+@on_virtual_time
 async def test_what_a_receiver_refuses_is_sent_later_and_holds_up_no_other():
     async with notified() as (world, receiver):
         await world.do(notifiers.create_notifier, "n0", "", "json://hangs", ())
@@ -158,7 +133,7 @@ async def test_what_a_receiver_refuses_is_sent_later_and_holds_up_no_other():
         assert not world.store.notifiers.get("n1").error
 
 
-@story
+@on_virtual_time
 async def test_a_service_short_of_replicas():
     async with notified("replicas") as (world, receiver):
         world.lasts = 1e6
@@ -176,7 +151,7 @@ async def test_a_service_short_of_replicas():
         assert receiver.take() == [f"Resolved: {line}"]
 
 
-@story
+@on_virtual_time
 async def test_each_deploy_that_is_rolled_back_is_reported_until_one_succeeds():
     async with notified("deploy") as (world, receiver):
         world.lifetime = lambda id: 1 if world.store.tasks.get(id).spec.container.image == "bad" else None
@@ -195,7 +170,7 @@ async def test_each_deploy_that_is_rolled_back_is_reported_until_one_succeeds():
         assert not receiver.take(), "a rollback by hand is no failure"
 
 
-@story
+@on_virtual_time
 async def test_a_job_that_fails_again_and_again_is_reported_once_and_so_is_one_that_hangs():
     async with notified("run") as (world, receiver):
         await world.add(f"{HOURLY} {BAD}")
@@ -210,7 +185,7 @@ async def test_a_job_that_fails_again_and_again_is_reported_once_and_so_is_one_t
         assert receiver.take() == ["run 2026-01-01T06:00:00Z of job job does not end, and later runs are skipped"]
 
 
-@story
+@on_virtual_time
 async def test_a_backup_that_is_overdue_and_then_fails_is_one_alert():
     async with notified("backup") as (world, receiver):
         await world.store.update(lambda tx: tx.create(BackupStatus(id="b1")))
@@ -224,7 +199,7 @@ async def test_a_backup_that_is_overdue_and_then_fails_is_one_alert():
         assert over == f"Resolved: {begun}"
 
 
-@story
+@on_virtual_time
 async def test_a_full_disk_goes_only_to_who_asked_for_it():
     async with notified("disk") as (world, receiver):
         first, second = world.agents
@@ -237,7 +212,7 @@ async def test_a_full_disk_goes_only_to_who_asked_for_it():
         assert receiver.take() == [line, f"Resolved: {line}"]
 
 
-@story
+@on_virtual_time
 async def test_a_certificate_near_its_end_is_reported_without_any_change_of_the_store():
     async with notified("certificate") as (world, receiver):
         world.lasts = 1e6
@@ -269,7 +244,7 @@ def certificate(host, begin, end):
     return made.sign(key, hashes.SHA256()).public_bytes(pem) + private
 
 
-@story
+@on_virtual_time
 async def test_the_url_is_an_admins_secret_and_a_removed_admin_gets_no_news():
     async with notified() as (world, receiver):
         for name, role in (("ann", UserRole.USER_ROLE_ADMIN), ("ben", UserRole.USER_ROLE_OPERATOR)):

@@ -11,17 +11,19 @@ from flota.manager.operations.sleep import put_to_sleep
 from flota.manager.volumes.moves.groups import group_of
 from flota.specs.docker_api import responses
 from flota.v1.control_pb2 import UpdateServiceRequest
-from flota.v1.task_states import is_replica
 from flota.v1.types_pb2 import NodeAvailability
+from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.releases import Releases
-from tests.simulation.orchestration.test_homes import set_swarm
-from tests.simulation.orchestration.test_releases import COMPLETED, PAUSED, ROLLED_BACK, UPDATING, running
-from tests.simulation.orchestration.test_unreachable_nodes import story
+from tests.simulation.orchestration.rollouts import (
+    COMPLETED,
+    PAUSED,
+    ROLLED_BACK,
+    UPDATING,
+    running,
+    versions_of_replicas,
+)
+from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.weather import Weather
-
-
-def versions_of_replicas(web: Releases) -> set[str]:
-    return {one.task.spec.container.image for one in web.world.runs(web.id) if is_replica(one.task)}
 
 
 async def set_stopped(web: Releases, stopped: bool) -> None:

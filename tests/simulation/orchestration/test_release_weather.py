@@ -6,8 +6,8 @@ from random import Random
 import pytest
 
 from flota.v1.types_pb2 import NodeAvailability
-from tests.simulation.orchestration.test_releases import COMPLETED, ROLLED_BACK, running
-from tests.simulation.orchestration.test_unreachable_nodes import away, story
+from tests.simulation.orchestration.rollouts import COMPLETED, ROLLED_BACK, running
+from tests.simulation.orchestration.stories import away, story
 from tests.simulation.orchestration.weather import Weather
 
 

@@ -9,27 +9,11 @@ import pytest
 from flota.manager.operations import services
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.task_states import is_replica
-from flota.v1.types_pb2 import NodeAvailability, UpdateStatus
+from flota.v1.types_pb2 import NodeAvailability
 from tests.simulation.orchestration.releases import Releases
-from tests.simulation.orchestration.test_unreachable_nodes import away, story
+from tests.simulation.orchestration.rollouts import COMPLETED, PAUSED, ROLLED_BACK, UPDATING, running, untouched
+from tests.simulation.orchestration.stories import away, story
 from tests.simulation.orchestration.weather import Weather
-
-UPDATING, PAUSED = UpdateStatus.STATE_UPDATING, UpdateStatus.STATE_PAUSED
-COMPLETED, ROLLED_BACK = UpdateStatus.STATE_COMPLETED, UpdateStatus.STATE_ROLLBACK_COMPLETED
-
-
-async def running(world: Weather, replicas=3, **flags) -> Releases:
-    web = Releases(world)
-    await web.create(replicas, **flags)
-    await asyncio.sleep(30 if "release_command" in flags else 5)
-    assert web.replicas() == {"app:1": replicas or len(world.machines)}
-    return web
-
-
-def untouched(web: Releases, count: int = 3) -> bool:
-    """Whether the first replicas still run, and there never were others."""
-    runs = [one for one in web.world.runs(web.id) if is_replica(one.task)]
-    return len(runs) == count and all(one.ended is None for one in runs)
 
 
 @pytest.mark.parametrize("replicas", [3, None], ids=["replicated", "global"])

@@ -7,7 +7,7 @@ import pytest
 from flota.manager.availability import is_flapping
 from flota.manager.control.tasks import shown_with_node
 from flota.v1.types_pb2 import NodeAvailability, RestartPolicy, UpdateConfig, UpdateStatus
-from tests.simulation.orchestration.test_unreachable_nodes import another, away, seconds_to_replacement_task, story
+from tests.simulation.orchestration.stories import another, away, seconds_to_replacement_task, story
 from tests.simulation.orchestration.weather import Weather
 
 _ACTIVE, _DRAIN = NodeAvailability.NODE_AVAILABILITY_ACTIVE, NodeAvailability.NODE_AVAILABILITY_DRAIN

@@ -16,7 +16,8 @@ from flota.specs.services.convergence import Convergence
 from flota.v1.specs_pb2 import SecretSpec
 from flota.v1.types_pb2 import Annotations, NodeState, TaskState
 from flota.v1.users_pb2 import User, UserRole
-from tests.simulation.orchestration.scheduled import HOURLY, at, change_cluster, jobs, story
+from tests.simulation.orchestration.scheduled import HOURLY, at, change_cluster, jobs
+from tests.simulation.scenes import on_virtual_time
 
 BAD = 'task { container { image: "bad" } }'
 NEW = 'task { container { image: "app:2" } }'
@@ -47,7 +48,7 @@ def expected_scheduled_times(zone, local_time, days):
 @pytest.mark.parametrize(
     ("seed", "days"), [(0, "SUN"), *(pytest.param(n, "*", marks=pytest.mark.soak) for n in (0, 1))]
 )
-@story
+@on_virtual_time
 async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no_scheduled_time(
     seed, days, monkeypatch
 ):
@@ -86,7 +87,7 @@ async def test_a_year_in_three_zones_with_changing_leaders_misses_and_doubles_no
             assert len(world.tasks(world.service(name).id)) == 5
 
 
-@story
+@on_virtual_time
 async def test_creating_updating_restarting_and_rolling_back_start_no_run():
     async with jobs() as world:
         created = await world.add()
@@ -108,7 +109,7 @@ async def test_creating_updating_restarting_and_rolling_back_start_no_run():
         assert len(world.made) == 2, "it is an ordinary job again"
 
 
-@story
+@on_virtual_time
 async def test_a_new_schedule_holds_at_once_and_owes_nothing_of_the_past():
     async with jobs() as world:
         await world.add()
@@ -118,7 +119,7 @@ async def test_a_new_schedule_holds_at_once_and_owes_nothing_of_the_past():
         assert world.runs() == ["00:45 succeeded"]
 
 
-@story
+@on_virtual_time
 async def test_a_deploy_at_the_planned_scheduled_time_neither_loses_the_run_nor_is_out_of_sequence():
     async with jobs() as world:
         await world.add()
@@ -139,7 +140,7 @@ async def test_a_deploy_at_the_planned_scheduled_time_neither_loses_the_run_nor_
         assert [task.spec.container.image for task in world.made.values()] == ["app:1", "app:2", "app:3"]
 
 
-@story
+@on_virtual_time
 async def test_a_run_that_meets_a_deploy_keeps_its_spec():
     async with jobs() as world:
         await world.add(f"{HOURLY} replicated_job {{ total_completions: 3 max_concurrent: 1 }}")
@@ -150,7 +151,7 @@ async def test_a_run_that_meets_a_deploy_keeps_its_spec():
         assert world.runs() == ["01:00 succeeded", "02:00 succeeded"]
 
 
-@story
+@on_virtual_time
 async def test_a_run_whose_secret_was_removed_by_a_deploy_fails_instead_of_hanging():
     async with jobs() as world:
         await world.do(files.create_file, files.SECRET, SecretSpec(annotations=Annotations(name="key"), data=b"1"))
@@ -167,7 +168,7 @@ async def test_a_run_whose_secret_was_removed_by_a_deploy_fails_instead_of_hangi
 @pytest.mark.parametrize(
     ("catch_up", "last"), [("", "00:00 succeeded"), ("schedule { catch_up { seconds: 10 } }", "00:00 missed")]
 )
-@story
+@on_virtual_time
 async def test_after_an_outage_only_the_newest_scheduled_time_runs_if_it_is_not_too_late(catch_up, last):
     async with jobs() as world:
         await world.add(f'replicated_job {{}} schedule {{ cron: "* * * * *" }} {catch_up}')
@@ -181,7 +182,7 @@ async def test_after_an_outage_only_the_newest_scheduled_time_runs_if_it_is_not_
         assert world.runs()[-1] == "00:01 succeeded"
 
 
-@story
+@on_virtual_time
 async def test_a_new_leader_waits_for_news_of_the_run_before_it_skips_the_next():
     async with jobs(1) as world:
         await world.add()
@@ -198,7 +199,7 @@ async def test_a_new_leader_waits_for_news_of_the_run_before_it_skips_the_next()
         assert world.runs() == ["01:00 succeeded", "02:00 succeeded"]
 
 
-@story
+@on_virtual_time
 async def test_the_time_in_which_a_job_was_stopped_is_not_missed():
     async with jobs() as world:
         await world.add()
@@ -221,7 +222,7 @@ async def test_the_time_in_which_a_job_was_stopped_is_not_missed():
         ("REPLACE", ["01:00 cancelled", "02:00 cancelled", "03:00 cancelled", "04:00 running"]),
     ],
 )
-@story
+@on_virtual_time
 async def test_overlap(overlap, expected):
     async with jobs() as world:
         world.lasts, world.faults.stop = 2.5 * 3600, (1, 9)
@@ -243,7 +244,7 @@ async def test_overlap(overlap, expected):
 
 
 @pytest.mark.parametrize("more", ["", 'task { placement { constraints: "node.labels.none==such" } }'])
-@story
+@on_virtual_time
 async def test_the_time_limit_ends_a_run_that_hangs_or_finds_no_node(more):
     async with jobs() as world:
         world.lasts = 1e6
@@ -257,7 +258,7 @@ async def test_the_time_limit_ends_a_run_that_hangs_or_finds_no_node(more):
 
 
 @pytest.mark.parametrize(("policy", "tasks"), [("", 3), ("task { restart { max_attempts: 5 } }", 6), (NO_RESTART, 1)])
-@story
+@on_virtual_time
 async def test_retries_are_finite_and_the_last_failure_keeps_its_tasks(policy, tasks):
     async with jobs() as world:
         await world.add(f"{HOURLY} {BAD} {policy}")
@@ -269,7 +270,7 @@ async def test_retries_are_finite_and_the_last_failure_keeps_its_tasks(policy, t
         assert len(world.tasks(world.service().id)) == tasks + 5
 
 
-@story
+@on_virtual_time
 async def test_a_global_job_runs_on_each_node_and_fails_without_one():
     async with jobs(3) as world:
         await world.add('global_job {} schedule { cron: "0 * * * *" }')
@@ -308,7 +309,7 @@ async def report_success(world, agent, task_id):
     await asyncio.sleep(10)
 
 
-@story
+@on_virtual_time
 async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_first_reports_success():
     async with jobs() as world:
         world.lasts = 1000
@@ -321,7 +322,7 @@ async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_firs
 
 
 @pytest.mark.parametrize(("silence", "result"), [(120, "succeeded"), (600, "failed")])
-@story
+@on_virtual_time
 async def test_without_restarts_a_run_is_made_at_most_once(idle_time, result):
     async with jobs() as world:
         world.lasts = 1000
@@ -333,7 +334,7 @@ async def test_without_restarts_a_run_is_made_at_most_once(idle_time, result):
         assert result == "succeeded" or "may have done" in world.service().schedule_status.history[0].message
 
 
-@story
+@on_virtual_time
 async def test_a_manual_run_leaves_the_schedule_alone():
     async with jobs() as world:
         await world.add()
@@ -344,7 +345,7 @@ async def test_a_manual_run_leaves_the_schedule_alone():
         assert world.runs() == ["manual-1 succeeded", "01:00 succeeded"]
 
 
-@story
+@on_virtual_time
 async def test_runs_need_the_rights_of_who_set_the_schedule():
     async with jobs() as world:
         for name, stack in (("ann", "shop"), ("ben", "blog")):
@@ -362,7 +363,7 @@ async def test_runs_need_the_rights_of_who_set_the_schedule():
         assert world.runs() == ["01:00 succeeded", "02:00 refused", "03:00 succeeded"]
 
 
-@story
+@on_virtual_time
 async def test_a_clock_that_was_far_ahead_does_not_end_the_schedule():
     async with jobs() as world:
         await world.add()
@@ -374,7 +375,7 @@ async def test_a_clock_that_was_far_ahead_does_not_end_the_schedule():
         assert world.started() == ["2027-01-01T00:00:00Z", "2026-01-01T01:00:00Z"]
 
 
-@story
+@on_virtual_time
 async def test_a_run_waits_for_its_dependencies_and_nothing_waits_for_a_schedule():
     async with jobs() as world:
         world.lasts = 1e6
@@ -390,7 +391,7 @@ async def test_a_run_waits_for_its_dependencies_and_nothing_waits_for_a_schedule
 
 
 @pytest.mark.parametrize(("mode", "tasks"), [("replicated { replicas: 0 }", 2), ("global {}", 3)])
-@story
+@on_virtual_time
 async def test_labels_are_followed_and_swarm_cronjob_starts_no_second_run(mode, tasks):
     async with jobs(3) as world:
         await world.add(f"{mode} {NO_RESTART} {labels(schedule='0 0 3 * * *', replicas='2')}")
@@ -409,7 +410,7 @@ async def test_labels_are_followed_and_swarm_cronjob_starts_no_second_run(mode, 
         assert world.runs() == ["02:00 succeeded"] * 2
 
 
-@story
+@on_virtual_time
 async def test_labels_do_not_stop_a_server_and_those_of_an_earlier_release_are_taken_over():
     async with jobs() as world:
         world.lasts = 1e6

@@ -6,12 +6,13 @@ from flota.manager.controllers.notifications import conditions
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.v1.images_pb2 import HeldImage, HeldImages
-from tests.simulation.orchestration.scheduled import jobs, story
+from tests.simulation.orchestration.scheduled import jobs
+from tests.simulation.scenes import on_virtual_time
 
 IMAGE = "sha256:" + "a" * 64
 
 
-@story
+@on_virtual_time
 async def test_a_service_says_that_no_node_may_keep_a_copy() -> None:
     async with jobs() as world:
         first, second = world.store.nodes

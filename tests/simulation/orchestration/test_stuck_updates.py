@@ -7,7 +7,7 @@ import pytest
 from flota.manager.orchestrator.update import update_status
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import Dependency, NodeAvailability, RestartPolicy, TaskState, UpdateStatus
-from tests.simulation.orchestration.test_verdicts import (
+from tests.simulation.orchestration.verdicts import (
     COMPLETED,
     PAUSED,
     ROLLBACK,

@@ -1,9 +1,6 @@
 """Silence is not death: one story for each row of docs/failures.md. The promises of promises.py hold in all of them."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from functools import wraps
-from inspect import Signature, signature
 
 import pytest
 
@@ -11,48 +8,8 @@ from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.statuses import status_of
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import NodeAvailability, NodeState, RebalancePolicy, RestartPolicy, TaskState, UpdateStatus
-from tests.simulation.orchestration.machines import Machine
+from tests.simulation.orchestration.stories import another, away, seconds_to_replacement_task, story
 from tests.simulation.orchestration.weather import Weather
-from tests.simulation.virtual_time import run
-
-
-def story(nodes: int) -> Callable:
-    """The test gets a world with so many machines as its first argument."""
-
-    def decorate(test: Callable[..., Coroutine]) -> Callable:
-        @wraps(test)
-        def in_a_world(**arguments) -> None:
-            async def main() -> None:
-                async with Weather(1).alive(nodes) as world:
-                    await test(world, **arguments)
-                    await asyncio.sleep(0.5)
-
-            run(main())
-
-        in_a_world.__signature__ = Signature(list(signature(test).parameters.values())[1:])
-        return in_a_world
-
-    return decorate
-
-
-async def away(seconds: float, *machines: Machine) -> None:
-    """They are cut off for so long; returns when they have had time to come back."""
-    for machine in machines:
-        machine.cut()
-    await asyncio.sleep(seconds)
-    for machine in machines:
-        machine.set()
-    await asyncio.sleep(6)
-
-
-def another(world: Weather, machine: Machine) -> Machine:
-    return next(one for one in world.machines if one is not machine)
-
-
-async def seconds_to_replacement_task(world: Weather, service_id: str, within: float = 200) -> float:
-    began, runs = world.clock.now(), len(world.runs(service_id))
-    await world.until(lambda: len(world.runs(service_id)) > runs, within)
-    return world.runs(service_id)[runs].started - began
 
 
 @story(3)

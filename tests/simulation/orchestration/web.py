@@ -45,3 +45,6 @@ class Fewest:
             return condition()
 
         return poll
+
+
+REQUESTS = {"replicas_min": "2", "replicas_max": "30", "target_requests": "50"}

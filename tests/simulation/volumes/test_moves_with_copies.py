@@ -15,10 +15,9 @@ from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, RetireVolumeRequest
 from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.transfer import journal
-from tests.simulation.orchestration.test_homes import errors, machines, set_swarm
+from tests.simulation.orchestration.homes import errors, machines, set_swarm
 from tests.simulation.virtual_time import run
-from tests.simulation.volumes.test_stories import home, promote, story
-from tests.simulation.volumes.test_storms import begin_move, deploy
+from tests.simulation.volumes.stories import begin_move, deploy, home, promote, with_volume
 from tests.simulation.volumes.world import World
 
 
@@ -70,7 +69,7 @@ def test_a_disk_is_lost_while_two_volumes_move_to_their_only_copy(step, monkeypa
     run(main())
 
 
-@story("copies=2,every=5s", nodes=2)
+@with_volume("copies=2,every=5s", nodes=2)
 async def test_the_kept_copy_gives_its_room_back_after_a_move_that_ends_in_either_way(world, service_id):
     target = world.machine(home(world).copies[0].node_id)
     for cancelled in (True, False):
@@ -84,7 +83,7 @@ async def test_the_kept_copy_gives_its_room_back_after_a_move_that_ends_in_eithe
         assert [copy.epoch for copy in home(world).copies] == [home(world).epoch]
 
 
-@story("copies=2,every=5s")
+@with_volume("copies=2,every=5s")
 async def test_a_home_that_was_restored_to_an_older_state_does_not_move(world, service_id):
     [machine] = machines(world, service_id)
     machine.volumes.write(replace(machine.volumes.get("data"), serial=1))
@@ -92,7 +91,7 @@ async def test_a_home_that_was_restored_to_an_older_state_does_not_move(world, s
     assert "older there than its copy" in str(await begin_move(world, "data", third.id))
 
 
-@story("copies=3,every=5s")
+@with_volume("copies=3,every=5s")
 async def test_a_newer_copy_that_was_passed_over_is_set_aside(world, service_id):
     [machine] = machines(world, service_id)
     older, newer = (world.machine(copy.node_id) for copy in home(world).copies)
@@ -112,7 +111,7 @@ async def test_a_newer_copy_that_was_passed_over_is_set_aside(world, service_id)
     assert (newer.volumes.mountpoint("data.diverged-1") / "rows").read_text() == rows
 
 
-@story("copies=2,every=5s", nodes=2)
+@with_volume("copies=2,every=5s", nodes=2)
 async def test_a_promotion_that_is_not_committed_leaves_the_copy_whole(world, service_id):
     [machine], [copy] = machines(world, service_id), home(world).copies
     holder = world.machine(copy.node_id)
@@ -126,7 +125,7 @@ async def test_a_promotion_that_is_not_committed_leaves_the_copy_whole(world, se
     assert journal.state(holder.volumes.directory / "data.copy") == (1, copy.serial)
 
 
-@story("copies=2,every=5s", nodes=2)
+@with_volume("copies=2,every=5s", nodes=2)
 async def test_rounds_follow_the_swarms_limit_on_bandwidth(world, service_id):
     assert world.rates == {0}
 
@@ -142,7 +141,7 @@ async def test_rounds_follow_the_swarms_limit_on_bandwidth(world, service_id):
     assert world.rates == {0, 1 << 20}
 
 
-@story("copies=2,every=1h", nodes=2)
+@with_volume("copies=2,every=1h", nodes=2)
 async def test_a_repeated_retirement_takes_no_new_volume_for_the_copy(world, service_id):
     """A new leader repeats it, and a container on the former home may have made an empty volume by then."""
     [source] = machines(world, service_id)
@@ -166,7 +165,7 @@ async def global_reader(world):
     return agent
 
 
-@story("on-loss=wait", nodes=2)
+@with_volume("on-loss=wait", nodes=2)
 async def test_a_global_service_makes_no_empty_volume_in_place_of_a_lost_one(world, service_id):
     await global_reader(world)
     [machine] = machines(world, service_id)
@@ -176,7 +175,7 @@ async def test_a_global_service_makes_no_empty_volume_in_place_of_a_lost_one(wor
     assert (machine.volumes.get("data"), machines(world, service_id)) == (None, [])
 
 
-@story("copies=2,every=5s")
+@with_volume("copies=2,every=5s")
 async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_promotion(world, service_id):
     agent = await global_reader(world)
 
@@ -198,7 +197,7 @@ async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_
     await has_followed(holder, 2)
 
 
-@story("copies=2,every=5s", nodes=2)
+@with_volume("copies=2,every=5s", nodes=2)
 async def test_a_service_is_pointed_at_a_volume_that_has_moved_since_the_swarms_backup(world, service_id):
     """The steps of docs/backups.md."""
     [source], saved = machines(world, service_id), copy.deepcopy(home(world))

@@ -1,7 +1,6 @@
 """What docs/volume-copies.md says about single failures."""
 
 import asyncio
-from functools import wraps
 
 from prometheus_client import CollectorRegistry
 
@@ -9,45 +8,11 @@ from flota.manager.control.event_summaries import summarize
 from flota.manager.controllers.notifications import conditions
 from flota.manager.metrics.volume_copies import CopyMetrics
 from flota.manager.volumes.users import writers_of_copies
-from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
-from tests.simulation.orchestration.test_homes import errors, machines, set_swarm
-from tests.simulation.virtual_time import run
-from tests.simulation.volumes.test_storms import deploy
-from tests.simulation.volumes.world import World
+from tests.simulation.orchestration.homes import errors, machines
+from tests.simulation.volumes.stories import deploy, home, promote, with_volume
 
 
-def story(mount, nodes=3):
-    """The test gets a world, and a service with this mount that has run for a while."""
-
-    def decorate(test):
-        async def main():
-            async with World(1).alive(nodes) as world:
-                await set_swarm(world)
-                service_id = await deploy(world, "db", [f"source=data,{mount}"])
-                await asyncio.sleep(8)
-                await test(world, service_id)
-                await asyncio.sleep(0.5)
-
-        def in_a_world():
-            run(main())
-
-        wraps(test)(in_a_world)
-        del in_a_world.__wrapped__
-        return in_a_world
-
-    return decorate
-
-
-def home(world):
-    [only] = world.store.volume_homes
-    return only
-
-
-async def promote(world, **request):
-    return await world.on_the_leader(world.service.PromoteVolume(PromoteVolumeRequest(name="data", **request), None))
-
-
-@story("copies=2,every=5s", nodes=2)
+@with_volume("copies=2,every=5s", nodes=2)
 async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(world, service_id):
     registry = CollectorRegistry()
     metrics = CopyMetrics(world.store, registry)
@@ -73,7 +38,7 @@ async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(
     assert len(world.runs(service_id)) == 1
 
 
-@story("copies=2,every=5s")
+@with_volume("copies=2,every=5s")
 async def test_another_node_takes_over_the_copy_of_one_that_stays_away(world, service_id):
     first = home(world).copies[0].node_id
     await world.machine(first).lose_power()
@@ -85,7 +50,7 @@ async def test_another_node_takes_over_the_copy_of_one_that_stays_away(world, se
     assert not home(world).copy_trouble
 
 
-@story("copies=2,every=5s")
+@with_volume("copies=2,every=5s")
 async def test_a_home_with_a_new_disk_waits_for_a_promotion(world, service_id):
     [machine] = machines(world, service_id)
     assert "is not lost" in str(await promote(world))
@@ -101,7 +66,7 @@ async def test_a_home_with_a_new_disk_waits_for_a_promotion(world, service_id):
     assert [one.id for one in machines(world, service_id)] == [answer.copy.node_id]
 
 
-@story("copies=2,every=5s,on-loss=copy")
+@with_volume("copies=2,every=5s,on-loss=copy")
 async def test_a_short_cut_costs_nothing_and_a_lost_quorum_no_write(world, service_id):
     [program] = world.programs(service_id)
     program.machine.cut()
@@ -119,7 +84,7 @@ async def test_a_short_cut_costs_nothing_and_a_lost_quorum_no_write(world, servi
     assert home(world).epoch == 1
 
 
-@story("copies=2,every=5s,on-loss=copy")
+@with_volume("copies=2,every=5s,on-loss=copy")
 async def test_the_managers_do_not_promote_beside_a_writer_without_a_lease(world, service_id):
     await deploy(world, "other", ["source=data"])
     world.promises.started = world.promises.programs.append
@@ -135,7 +100,7 @@ async def test_the_managers_do_not_promote_beside_a_writer_without_a_lease(world
     assert machines(world, service_id) not in ([], [machine])
 
 
-@story("copies=2,every=30s,on-loss=copy", nodes=2)
+@with_volume("copies=2,every=30s,on-loss=copy", nodes=2)
 async def test_the_managers_do_not_promote_a_very_old_copy(world, service_id):
     holder, [machine] = world.machine(home(world).copies[0].node_id), machines(world, service_id)
     await holder.lose_power()
@@ -147,7 +112,7 @@ async def test_the_managers_do_not_promote_a_very_old_copy(world, service_id):
     assert not world.programs(service_id)
 
 
-@story("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
+@with_volume("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
 async def test_a_node_of_an_earlier_release_gets_no_task_with_a_lease(world, service_id):
     [machine] = machines(world, service_id)
     [other] = (one for one in world.machines if one is not machine)
@@ -160,7 +125,7 @@ async def test_a_node_of_an_earlier_release_gets_no_task_with_a_lease(world, ser
     assert machines(world, service_id) == [other]
 
 
-@story("copies=2,every=5s,on-loss=copy")
+@with_volume("copies=2,every=5s,on-loss=copy")
 async def test_a_task_that_was_assigned_before_the_disk_was_lost_does_not_start_empty(world, service_id):
     [machine] = machines(world, service_id)
     machine.pull = (5.0, 5.0)
@@ -173,7 +138,7 @@ async def test_a_task_that_was_assigned_before_the_disk_was_lost_does_not_start_
     assert machines(world, service_id) not in ([], [machine])
 
 
-@story("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
+@with_volume("lease=20s,volume-opt=type=nfs,volume-opt=device=:/export", nodes=2)
 async def test_the_removal_of_a_node_that_is_only_cut_off_does_not_shorten_its_lease(world, service_id):
     [machine] = machines(world, service_id)
     machine.cut()

@@ -10,16 +10,14 @@ import asyncio
 import pytest
 
 from flota.manager.volumes.copies.plan import common_copies
-from flota.manager.volumes.moves import writes
-from flota.manager.volumes.moves.groups import group_of
-from flota.specs.syntax.mounts import parse_mount
 from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
-from tests.simulation.orchestration import test_weather
+from tests.simulation.orchestration import storms
+from tests.simulation.orchestration.homes import set_swarm
 from tests.simulation.orchestration.rules import BrokenRule
 from tests.simulation.orchestration.seeds import seeds
-from tests.simulation.orchestration.test_homes import set_swarm
 from tests.simulation.virtual_time import run
 from tests.simulation.volumes.bugs import BUGS
+from tests.simulation.volumes.stories import begin_move, deploy
 from tests.simulation.volumes.world import World
 
 SERVICES = {
@@ -29,27 +27,7 @@ SERVICES = {
 }
 
 
-async def deploy(world, name, mounts):
-    spec = world.spec(name)
-    spec.ClearField("endpoint")
-    spec.task.restart.delay.seconds = 1
-    spec.task.container.mounts.extend(parse_mount(f"target=/{number},{text}") for number, text in enumerate(mounts))
-    return await world.create(spec)
-
-
-async def begin_move(world, name, node_id):
-    """Gives the error if it is refused."""
-
-    async def begin():
-        for home in world.store.volume_homes.by("name", name):
-            group = group_of(home, world.store)
-            move = await world.moves.plan(group, world.store.nodes.get(node_id))
-            await world.store.update(lambda tx, g=group, m=move: writes.begin(tx, g, m, world.clock.now()))
-
-    return await world.on_the_leader(begin())
-
-
-class Storm(test_weather.Storm):
+class Storm(storms.Storm):
     has_lost_a_disk = False
 
     def act(self):

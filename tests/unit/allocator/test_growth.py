@@ -10,7 +10,7 @@ from flota.manager.store import LocalProposer, Store, Transaction
 from flota.v1.objects_pb2 import Cluster, Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig, TaskState
 from tests.simulation.virtual_time import VirtualClock, run
-from tests.unit.allocator.test_ingress import network
+from tests.unit.allocator.networks import network
 
 NEW, PENDING = TaskState.TASK_STATE_NEW, TaskState.TASK_STATE_PENDING
 

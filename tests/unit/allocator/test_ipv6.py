@@ -8,7 +8,7 @@ from flota.manager.allocator.addresses import Exhausted, Taken
 from flota.manager.allocator.networks import Networks
 from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig
-from tests.unit.allocator.test_ingress import NOW, allocation, network
+from tests.unit.allocator.networks import NOW, allocation, network
 
 
 def six(id: str, *subnets: str) -> Network:

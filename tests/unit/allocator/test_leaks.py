@@ -7,7 +7,7 @@ import pytest
 from flota.manager.allocator.addresses import Exhausted
 from flota.v1.objects_pb2 import Network, Service, Task
 from flota.v1.types_pb2 import IpamConfig
-from tests.unit.allocator.test_ingress import NOW, allocation, network
+from tests.unit.allocator.networks import NOW, allocation, network
 
 ENDPOINTS = 5000
 # Each network has room for so many, and no more.

@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -12,45 +11,12 @@ import pytest
 
 from flota.base.stored import release
 from flota.cli.groups import Command, Group
-from flota.cli.main import COMMANDS, main, root
+from flota.cli.main import main, root
 from tests.needs import require
+from tests.unit.cli.commands import ALL
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
 
-
-def commands(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command that is not a group, by the words that name it."""
-    context = click.Context(group)
-    for name in group.list_commands(context):
-        command = group.get_command(context, name)
-        assert command is not None
-        if isinstance(command, click.Group):
-            yield from commands(command, (*path, name))
-        else:
-            yield (*path, name), command
-
-
-# These two are passed on as they are to another program, which has helps of its own.
-PASSED_ON = ("lab", "daemon")
-
-
-def _all() -> dict[tuple[str, ...], click.Command]:
-    found: dict[tuple[str, ...], click.Command] = {}
-    for name in COMMANDS:
-        if name in PASSED_ON:
-            continue
-        try:
-            command = root.get_command(click.Context(root), name)
-        except ModuleNotFoundError:
-            continue
-        if isinstance(command, click.Group):
-            found |= dict(commands(command, (name,)))
-        elif command is not None:
-            found[(name,)] = command
-    return found
-
-
-ALL = _all()
 PATHS = pytest.mark.parametrize("path", sorted(ALL), ids=" ".join)
 
 

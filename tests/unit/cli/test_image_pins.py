@@ -8,7 +8,7 @@ from flota.v1.local_pb2 import Image
 from flota.v1.types_pb2 import Platform
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.cli.test_stack import write
+from tests.unit.cli.stacks import write
 
 ONE, TWO = "sha256:" + "1" * 64, "sha256:" + "2" * 64
 WARNING = "could not be accessed on a registry to record its digest: each node will access it independently"

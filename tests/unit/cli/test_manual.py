@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from flota.cli.manual import write_all
-from tests.unit.cli.test_commands import ALL
+from tests.unit.cli.commands import ALL
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ import pytest
 from flota.cli.arguments.environment import read_environment
 from flota.cli.failures import BadFlag
 from flota.v1.specs_pb2 import ServiceSpec
-from tests.unit.cli.test_service_flags import created, updated
+from tests.unit.cli.service_flags import created, updated
 
 
 def _made(create: str, update: str = "") -> ServiceSpec:

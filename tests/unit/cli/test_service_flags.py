@@ -1,6 +1,5 @@
 """Flags of `service create` and `update`: what each one writes into the spec, and what it refuses. No daemon needed."""
 
-import os
 from pathlib import Path
 from typing import Any
 
@@ -8,30 +7,14 @@ import click
 import pytest
 from google.protobuf import text_format
 
-from flota.cli.arguments.environment import read_environment
 from flota.cli.commands.service_create import create
-from flota.cli.commands.service_update import update
 from flota.cli.failures import describe
-from flota.cli.service.flags import changed_spec, spec_of_flags
-from flota.cli.service.lists import Warn
+from flota.cli.service.flags import changed_spec
 from flota.client.errors import InvalidInput
 from flota.v1.specs_pb2 import ServiceSpec
+from tests.unit.cli.service_flags import created, updated
 
 ONE = "replicated { replicas: 1 }"
-
-
-def created(*argv: str, warn: Warn = print) -> ServiceSpec:
-    """The spec of `service create ARGV busybox`."""
-    flags = create.make_context("create", [*argv, "busybox"]).params
-    image, arguments = flags.pop("image"), flags.pop("arguments")
-    flags["env"] = read_environment(flags["env_file"], flags["env"], os.environ)
-    return spec_of_flags(image, arguments, flags, warn)
-
-
-def updated(before: ServiceSpec, *argv: str, networks: dict[str, str] | None = None, warn: Warn = print) -> ServiceSpec:
-    """The spec after `service update ARGV web`."""
-    flags: dict[str, Any] = update.make_context("update", [*argv, "web"]).params
-    return changed_spec(before, flags, networks or {}, warn)
 
 
 def spec(text: str, mode: str = ONE) -> ServiceSpec:

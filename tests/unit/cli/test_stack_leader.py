@@ -24,7 +24,7 @@ from flota.v1.stack_pb2 import ApplyStackRequest, DeployInput, PlanStackRequest,
 from flota.v1.users_pb2 import Owner, UserRole
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.control.test_signatures import ONE, Registry, require
+from tests.unit.control.signatures import ONE, Registry, require
 from tests.unit.images.signing import SigningKey
 from tests.unit.stacks.help import project
 

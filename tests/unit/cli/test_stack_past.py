@@ -14,7 +14,7 @@ from flota.stacks.records import KEPT
 from flota.v1.control_pb2 import CreateConfigRequest, RemoveConfigRequest
 from tests.unit.cli.conftest import Flota
 from tests.unit.cli.daemon import Daemon
-from tests.unit.cli.test_stack import SHOP, UNCHANGED, deploy, names_of, write
+from tests.unit.cli.stacks import SHOP, UNCHANGED, deploy, names_of, write
 
 WEB = "services: {web: {image: 'web:${VERSION}', deploy: {replicas: 0}}}"
 

@@ -7,7 +7,7 @@ from flota.manager.operations import files, services
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.orchestrator.update import update_status
 from flota.v1.audit_pb2 import ListAuditRequest
-from tests.unit.control.test_signatures import ONE, Registry, require
+from tests.unit.control.signatures import ONE, Registry, require
 from tests.unit.control.users import copy, named, spec
 from tests.unit.images.signing import SigningKey
 

@@ -7,36 +7,12 @@ from flota.specs.rules.cluster import LARGEST_KEY
 from flota.v1.control_pb2 import (
     CheckChangesRequest,
     CreateServiceRequest,
-    GetClusterRequest,
-    UpdateClusterRequest,
     UpdateServiceRequest,
 )
-from flota.v1.local_pb2 import GetSignaturesResponse
-from flota.v1.specs_pb2 import RequiredSignature
 from tests.unit.control.cluster import Cluster
+from tests.unit.control.signatures import ONE, TWO, Registry, require
 from tests.unit.control.specs import create_service, image, refused, replicas, service_spec, update_service
 from tests.unit.images.signing import SigningKey
-
-ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
-
-
-class Registry:
-    """What tags mean, and who has signed what."""
-
-    def __init__(self) -> None:
-        self.tags = {"example.com/app": ONE}
-        self.signed: dict[str, list[tuple[bytes, str]]] = {}
-        self.asked: list[tuple[str, str]] = []
-
-    async def signatures(self, reference: str, auth: str) -> GetSignaturesResponse:
-        self.asked.append((reference, auth))
-        name, _, digest = reference.partition("@")
-        if name == "example.com/gone":
-            raise Unavailable("the registry does not answer")
-        found = GetSignaturesResponse(digest=digest or self.tags[name])
-        for payload, signature in self.signed.get(found.digest, []):
-            found.signatures.add(payload=payload, signature=signature)
-        return found
 
 
 @pytest.fixture
@@ -44,16 +20,6 @@ def registry(cluster: Cluster) -> Registry:
     made = Registry()
     cluster.control._operations.registry = made
     return made
-
-
-async def require(cluster: Cluster, **keys: bytes) -> None:
-    """Of registries, with _ for / and . in front of com."""
-    shown = (await cluster.control.GetCluster(GetClusterRequest(), None)).cluster
-    del shown.spec.required_signatures[:]
-    for name, key in keys.items():
-        registry = name.replace("_com", ".com").replace("_", "/")
-        shown.spec.required_signatures.append(RequiredSignature(registry=registry, public_key=key))
-    await cluster.control.UpdateCluster(UpdateClusterRequest(version=shown.meta.version, spec=shown.spec), None)
 
 
 async def test_a_signed_image_is_pinned_and_others_are_refused(cluster: Cluster, registry: Registry) -> None:

@@ -19,7 +19,7 @@ from flota.dashboard.sign_on import user_name
 from flota.node.dashboard import server_certificate
 from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 from tests.unit.dashboard.conftest import Site
-from tests.unit.dashboard.test_team import routed  # noqa: F401 - a fixture
+from tests.unit.dashboard.routed import routed  # noqa: F401 - a fixture
 
 
 class Provider:

@@ -3,89 +3,41 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
-import aiohttp
 import grpc
 import pytest
-from aiohttp.test_utils import TestServer
 from joserfc import jwt
 from joserfc.errors import JoseError
 from joserfc.jwk import ECKey, KeySet
 from yarl import URL
 
-from flota.cli.session import Session
 from flota.client import services
 from flota.client.errors import Refused
 from flota.dashboard import pages
 from flota.dashboard.actions import JOBS, own_path
-from flota.dashboard.people import SESSION_COOKIE, People
-from flota.dashboard.serving import make_app
+from flota.dashboard.people import SESSION_COOKIE
 from flota.dashboard.sign_on import verified
 from flota.manager.access import audit
 from flota.specs.dashboard import ROLES, parse_group, rights_of
-from flota.specs.ownership import STACK
 from flota.v1.audit_pb2 import AuditRecord
 from flota.v1.control_pb2 import (
-    CreateServiceRequest,
     GetClusterRequest,
     ListRoutesRequest,
     RemoveNetworkRequest,
     RemoveServiceRequest,
-    UpdateClusterRequest,
 )
 from flota.v1.sessions_pb2 import GetSessionRequest, GetSignOnRequest, OpenSessionRequest
 from flota.v1.specs_pb2 import ServiceSpec, SignOnConfig
 from flota.v1.users_pb2 import InviteUserRequest, RemoveUserRequest, UpdateUserRequest
-from tests.unit.cli.daemon import Daemon
 from tests.unit.dashboard.conftest import Site
+from tests.unit.dashboard.routed import GROUPS, HOST, ISSUER, configure, create, routed
 
-HOST = "admin.example.com"
-ISSUER = "https://id.example.com"
-GROUPS = ("staff=viewer", "shop=operator:shop", "blog=operator:blog", "dev=operator", "ops=admin")
-
-
-async def configure(session: Session, route: str = HOST, groups: tuple[str, ...] = GROUPS, secret: str = "") -> None:
-    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-    config = cluster.spec.dashboard
-    config.port, config.route = 8443, route
-    provider = SignOnConfig(issuer=ISSUER, client_id="flota", client_secret=secret, groups=map(parse_group, groups))
-    config.sign_on.CopyFrom(provider)
-    await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))
-
-
-async def create(session: Session, name: str, stack: str = "", host: str = "") -> None:
-    spec = ServiceSpec()
-    spec.annotations.name, spec.task.container.image = name, "web:1"
-    spec.annotations.labels.update({STACK: stack} if stack else {})
-    if host:
-        spec.routes.add(host=host)
-    await session.control.CreateService(CreateServiceRequest(spec=spec))
+__all__ = ["routed"]
 
 
 def publish(spec: ServiceSpec) -> None:
     spec.endpoint.ports.add(target_port=1, published_port=8443)
-
-
-@pytest.fixture
-async def routed(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    """A manager's dashboard, whose requests all come from a front door."""
-    monkeypatch.setattr(People, "is_relayed", lambda *_: True)
-    session = Session(daemon.host)
-    await configure(session, secret="hush")
-    await create(session, "blog_web", "blog")
-    await create(session, "shop_web", "shop", "shop.example.com")
-    server = TestServer(make_app(session, 8443, connect=lambda *_: Session(daemon.host)), host="127.0.0.1")
-    await server.start_server()
-    try:
-        async with aiohttp.ClientSession(headers={"Host": HOST}, cookie_jar=aiohttp.DummyCookieJar()) as client:
-            site = Site(server, daemon, client)
-            await site.until(lambda: not site.cluster.trouble)
-            yield site
-    finally:
-        await server.close()
-        await session.close()
 
 
 async def log_in(site: Site, name: str, role: str, *stacks: str) -> str:

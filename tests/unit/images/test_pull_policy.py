@@ -8,8 +8,11 @@ import pytest
 from flota.worker.images.errors import BadImage, ImageNotFound
 from flota.worker.images.registry.client import Registries
 from tests.unit.images.making import HERE, MadeImage, docker_save, parts, tar
+from tests.unit.images.nodes import (
+    Cluster,
+    cluster,  # noqa: F401
+)
 from tests.unit.images.odd_registry import AUTH, OddRegistry, odd_registry
-from tests.unit.images.test_other_nodes import Cluster, cluster  # noqa: F401
 
 pytestmark = pytest.mark.needs("root")
 ONE, TWO = (MadeImage([tar([("version", version)])]) for version in (b"1", b"2"))

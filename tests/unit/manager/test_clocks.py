@@ -21,7 +21,7 @@ from flota.rpc.servers import node_server
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.types_pb2 import NodeRole
 from tests.addresses import free_address
-from tests.unit.manager.test_root_rotation import new_root
+from tests.unit.manager.roots import new_root
 
 ROOT = new_root()
 TOKEN = JoinToken.parse(ROOT.join_tokens.worker)

@@ -13,7 +13,7 @@ from flota.manager.ca.certificates import create_root
 from flota.manager.ca.external_root import given_root
 from flota.rpc.errors import InvalidArgument
 from flota.v1.specs_pb2 import CaConfig
-from tests.unit.manager.test_root_rotation import meet, new_root, node_of
+from tests.unit.manager.roots import meet, new_root, node_of
 
 NOW = datetime.datetime(2026, 6, 1, tzinfo=datetime.UTC)
 P256 = ec.generate_private_key(ec.SECP256R1())

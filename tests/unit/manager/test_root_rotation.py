@@ -5,7 +5,6 @@ import datetime
 from collections.abc import Callable
 from contextlib import suppress
 
-import grpc.aio
 import pytest
 
 from flota.manager.access.trust import ClusterTrust
@@ -21,22 +20,10 @@ from flota.rpc.errors import InvalidArgument, Unauthenticated
 from flota.v1.objects_pb2 import Certificate, Cluster, Node, RootCa
 from flota.v1.specs_pb2 import CaConfig
 from flota.v1.types_pb2 import NodeRole
+from tests.unit.manager.roots import meet, new_root, node_of
 
 NOW = datetime.datetime.now(datetime.UTC)
 TIMEOUT = 60.0
-
-
-def new_root() -> RootCa:
-    certificate, key = create_root()
-    root = RootCa(certificate=certificate, private_key=key, digest=root_digest(certificate))
-    root.join_tokens.worker = root.join_tokens.manager = str(JoinToken.make(certificate))
-    return root
-
-
-def node_of(root: RootCa) -> tuple[bytes, bytes]:
-    """A manager's chain and key."""
-    request, key = create_request()
-    return Signer.of(root).sign(request, "n1", NodeRole.NODE_ROLE_MANAGER, "c1"), key
 
 
 class Stages:
@@ -50,37 +37,6 @@ class Stages:
         rotation.finish(root)
         self.new_root, self.after = root.certificate, node_of(root)
         self.root = root
-
-
-class Echo(grpc.GenericRpcHandler):
-    def __init__(self, authenticate: CertificateAuthenticator) -> None:
-        self._authenticate = authenticate
-
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[bytes, bytes]":
-        def answer(request: bytes, context: grpc.ServicerContext) -> bytes:
-            shown = context.auth_context()
-            chain = shown["x509_pem_cert"][0] + shown["x509_pem_cert_chain"][0]
-            return self._authenticate(chain).node_id.encode()
-
-        return grpc.unary_unary_rpc_method_handler(answer)
-
-
-async def meet(server: tuple[bytes, bytes], server_trusts: bytes, client: tuple[bytes, bytes], trusts: bytes) -> bool:
-    """Whether a client and a server believe each other, over a real connection."""
-    listening = grpc.aio.server()
-    listening.add_generic_rpc_handlers((Echo(CertificateAuthenticator(lambda: Trust(server_trusts))),))
-    credentials = grpc.ssl_server_credentials([(server[1], server[0])], server_trusts, True)
-    port = listening.add_secure_port("127.0.0.1:0", credentials)
-    await listening.start()
-    options = [("grpc.ssl_target_name_override", "swarm-manager")]
-    own = grpc.ssl_channel_credentials(trusts, client[1], client[0])
-    try:
-        async with grpc.aio.secure_channel(f"127.0.0.1:{port}", own, options=options) as channel:
-            return bool(await channel.unary_unary("/a/b")(b"", timeout=60) == b"n1")
-    except grpc.aio.AioRpcError:
-        return False
-    finally:
-        await listening.stop(None)
 
 
 async def test_nodes_of_two_neighbouring_stages_believe_each_other() -> None:

@@ -15,7 +15,7 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.ca_pb2 import IssueNodeCertificateRequest, WithdrawNodeRequest
 from flota.v1.objects_pb2 import Certificate, Cluster, Node
 from flota.v1.types_pb2 import NodeRole
-from tests.unit.manager.test_root_rotation import new_root
+from tests.unit.manager.roots import new_root
 
 MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 YEAR = datetime.timedelta(days=365)

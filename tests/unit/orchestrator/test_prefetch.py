@@ -6,7 +6,7 @@ from flota.manager.orchestrator.update import prefetch
 from flota.v1.objects_pb2 import Task
 from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState, UpdateStatus
 from tests.unit.orchestrator.tables import READY, REJECTED, RUNNING, SHUTDOWN
-from tests.unit.orchestrator.test_update_rules import CONTINUE, ROLLBACK, Update
+from tests.unit.orchestrator.updates import CONTINUE, ROLLBACK, Update
 
 PINNED = "app@sha256:" + "1" * 64
 

@@ -8,18 +8,12 @@ from hypothesis import strategies as st
 
 from flota.overlay import addresses
 from flota.overlay.errors import BadAddress
-from flota.overlay.vxlan.forwarding import Forwarding, ForwardingTable, Viewpoint, difference
+from flota.overlay.vxlan.forwarding import Forwarding, difference
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.mac_addresses import mac_of
+from tests.unit.overlay.forwarding import wanted
 
 HERE = ("node1", "192.0.2.1")
-
-
-def wanted(peers, *here, **more) -> Forwarding:
-    table = ForwardingTable(Viewpoint(*here, **more))
-    for peer in peers:
-        table.change(None, peer)
-    return table.wanted()
 
 
 def a_peer(task_id: str, address: str, number: int, *, ready: bool = True) -> NetworkPeer:

@@ -13,7 +13,7 @@ from flota.overlay.reconciler import Reconciler
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkService
 from flota.v1.objects_pb2 import Network
 from tests.simulation.virtual_time import run
-from tests.unit.overlay.test_desired_state import Here, a_network, a_peer, a_task
+from tests.unit.overlay.inputs import Here, a_network, a_peer, a_task
 
 
 class Parts:

@@ -14,7 +14,7 @@ from flota.overlay.wireguard.keys import (
 )
 from flota.v1.dispatcher_pb2 import NetworkPeer
 from flota.v1.types_pb2 import TunnelKey
-from tests.unit.overlay.test_forwarding import wanted
+from tests.unit.overlay.forwarding import wanted
 
 
 def test_the_steps_of_a_replacement() -> None:

@@ -12,14 +12,13 @@ import grpc
 import grpc.aio
 import pytest
 
-from flota.manager.ca.certificates import Signer, create_request, create_root
+from flota.manager.ca.certificates import Signer, create_request
 from flota.rpc import rates
-from flota.rpc.auth.callers import LOCAL, Caller, Trust, current_caller
-from flota.rpc.auth.identity import Identity
+from flota.rpc.auth.callers import LOCAL, Caller, Trust
 from flota.rpc.auth.tokens import JoinToken, _join_key, join_authority, joiner_certificate, key_pem
 from flota.rpc.channels import join_channel, local_channel, node_channel, user_channel
 from flota.rpc.contract import service_paths
-from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable, Undecided, error_from
+from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable, Undecided, error_from
 from flota.rpc.forward import CALLER_KEY, ForwardedServices
 from flota.rpc.servers import local_server, node_server
 from flota.rpc.staleness import AS_ASKED, CONSISTENCY_KEY, STALE, stale_reason
@@ -28,72 +27,9 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.types_pb2 import NodeRole
 from flota.v1.users_pb2 import User, UserRole
 from tests.addresses import free_address
+from tests.unit.rpc.servers import MANAGER, WORKER, Cluster, Control, add_all, status_of
 
-MANAGER, WORKER = NodeRole.NODE_ROLE_MANAGER, NodeRole.NODE_ROLE_WORKER
 TIMEOUT = 60.0
-
-
-class Cluster:
-    """A root, tokens, and identities made from it."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.root_pem, root_key = create_root()
-        self.signer = Signer(self.root_pem, root_key)
-        self.worker_token, self.manager_token = JoinToken.make(self.root_pem), JoinToken.make(self.root_pem)
-        # What the cluster says of nodes, whatever their certificates say.
-        self.roles: dict[str, NodeRole.ValueType] = {}
-        self.trust = self.make_trust()
-
-    def make_trust(self, removed: frozenset[str] = frozenset()) -> Trust:
-        joiners = ((join_authority(self.worker_token), WORKER), (join_authority(self.manager_token), MANAGER))
-        return Trust(self.root_pem, joiners, removed, lambda node_id, *_: self.roles.get(node_id))
-
-    def identity(self, node_id: str, role: "NodeRole.ValueType") -> Identity:
-        csr, key = create_request()
-        folder = self.folder / node_id
-        Identity.store(folder, self.signer.sign(csr, node_id, role, "c1"), key, self.root_pem)
-        return Identity(folder)
-
-
-class Control(control_pb2_grpc.ControlServicer):
-    async def GetNode(self, request: Any, context: Any) -> control_pb2.GetNodeResponse:
-        if request.node_id == "bug":
-            raise ZeroDivisionError("a defect")
-        raise NotFound(f"node {request.node_id} not found")
-
-    async def RemoveNode(self, request: Any, context: Any) -> control_pb2.RemoveNodeResponse:
-        raise NotFound("no such node")
-
-    async def GetCluster(self, request: Any, context: Any) -> control_pb2.GetClusterResponse:
-        answer = control_pb2.GetClusterResponse()
-        answer.cluster.id = f"{current_caller().kind} {current_caller().node_id}".strip()
-        return answer
-
-    async def Watch(self, request: Any, context: Any) -> AsyncIterator[control_pb2.WatchMessage]:
-        for index in range(3):
-            message = control_pb2.WatchMessage()
-            message.version.index = index
-            yield message
-        if request.include_existing:
-            await asyncio.Event().wait()
-        raise FailedPrecondition("that was all")
-
-
-class NodeCa(ca_pb2_grpc.NodeCaServicer):
-    async def IssueNodeCertificate(self, request: Any, context: Any) -> ca_pb2.IssueNodeCertificateResponse:
-        return ca_pb2.IssueNodeCertificateResponse(role=current_caller().role, node_id=current_caller().node_id)
-
-
-class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
-    async def Heartbeat(self, request: Any, context: Any) -> dispatcher_pb2.HeartbeatResponse:
-        raise NotFound(current_caller().node_id)
-
-
-def add_all(server: grpc.aio.Server) -> None:
-    control_pb2_grpc.add_ControlServicer_to_server(Control(), server)
-    ca_pb2_grpc.add_NodeCaServicer_to_server(NodeCa(), server)
-    dispatcher_pb2_grpc.add_DispatcherServicer_to_server(Dispatcher(), server)
 
 
 @pytest.fixture
@@ -114,12 +50,6 @@ async def address(cluster: Cluster) -> AsyncIterator[str]:
 async def to_its_end(stream: Any) -> None:
     while await stream.read() is not grpc.aio.EOF:
         pass
-
-
-async def status_of(call: Any) -> tuple[grpc.StatusCode, str]:
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    return caught.value.code(), caught.value.details()
 
 
 async def test_a_manager_may_call_control_and_is_known(cluster: Cluster, address: str) -> None:

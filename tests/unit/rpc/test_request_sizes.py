@@ -14,7 +14,7 @@ from flota.rpc.servers import node_server
 from flota.v1 import raft_pb2, raft_pb2_grpc, tasks_pb2, tasks_pb2_grpc
 from tests.addresses import free_address
 from tests.bounded import bounded
-from tests.unit.rpc.test_interceptor import MANAGER, WORKER, Cluster, add_all, status_of
+from tests.unit.rpc.servers import MANAGER, WORKER, Cluster, add_all, status_of
 
 REFUSED, TOO_LARGE = grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.RESOURCE_EXHAUSTED
 # An empty message in a list: two bytes that take some sixty in memory.

@@ -8,7 +8,7 @@ import pytest
 
 from flota.worker.runtime import apparmor
 from tests.needs import TOOLS, require
-from tests.unit.runtime.test_bundle import MACHINE, configuration, container
+from tests.unit.runtime.bundles import MACHINE, configuration, container
 
 PARSER = TOOLS["apparmor_parser"]
 # Bits of a rule for files: parser/parser.h and the kernel's apparmor/include/file.h.

@@ -9,7 +9,7 @@ from flota.worker.runtime import mounts
 from flota.worker.runtime.bundle import HostMount
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.image_lookups import ImageLookups
-from tests.unit.runtime.test_bundle import GROUP, PASSWD, container
+from tests.unit.runtime.bundles import GROUP, PASSWD, container
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from flota.worker.runtime.container import BadContainer
 from flota.worker.runtime.seccomp_profiles import BadProfile, chosen
-from tests.unit.runtime.test_bundle import MACHINE, configuration, container
+from tests.unit.runtime.bundles import MACHINE, configuration, container
 
 ALLOW, ERRNO = "SCMP_ACT_ALLOW", "SCMP_ACT_ERRNO"
 PROFILE: dict[str, Any] = {

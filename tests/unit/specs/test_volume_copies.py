@@ -12,8 +12,8 @@ from flota.stacks.compose.writing import to_yaml
 from flota.stacks.errors import ComposeError
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import OnLoss
+from tests.unit.stacks.exports import exported
 from tests.unit.stacks.help import stack
-from tests.unit.stacks.test_export import exported
 
 
 def test_defaults_and_the_api() -> None:

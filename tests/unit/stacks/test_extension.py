@@ -11,7 +11,7 @@ from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import HealthConfig, PlacementStrategy, RebalancePolicy
 from tests.unit.stacks.help import refusal, spec, stack
-from tests.unit.stacks.test_plan import changes
+from tests.unit.stacks.plans import changes
 
 
 def test_each_key_is_a_field_of_the_spec() -> None:

@@ -6,54 +6,17 @@ import pytest
 from hypothesis import assume, given
 
 from flota.specs.defaults import with_defaults
+from flota.stacks.compose.loading import load
 from flota.stacks.errors import ComposeError
-from flota.stacks.model import Stack, StackState
-from flota.stacks.plan import Change, Plan, plan
+from flota.stacks.model import StackState
+from flota.stacks.plan import Change, plan
 from flota.stacks.translation.stack import translate
-from flota.v1.objects_pb2 import Config, Network, Secret, Service
 from tests.examples import fewer
 from tests.unit.stacks.help import stack
+from tests.unit.stacks.plans import between, changes, there, web
 from tests.unit.stacks.projects import CASES, Case
-from tests.unit.stacks.test_properties import ENVIRONMENT, load, written
 from tests.unit.stacks.trees import DOCUMENTS
-
-
-def there(deployed: Stack) -> StackState:
-    """What the cluster has after a stack was deployed: ids for names, defaults written out, secrets without data."""
-    networks = {
-        spec.annotations.name: Network(id=f"id-{spec.annotations.name}", spec=spec) for spec in deployed.networks
-    }
-    services = {}
-    for spec in deployed.services:
-        service = Service(id="s", spec=with_defaults(spec))
-        for attachment in service.spec.task.networks:
-            attachment.target = f"id-{attachment.target}"
-        for secret in service.spec.task.container.secrets:
-            secret.secret_id = "id"
-        services[spec.annotations.name] = service
-    secrets = {spec.annotations.name: Secret(spec=spec) for spec in deployed.secrets}
-    configs = {spec.annotations.name: Config(spec=spec) for spec in deployed.configs}
-    everything = {network.id: network for network in networks.values()}
-    for kind, name in deployed.external:
-        if kind == "network":
-            everything[f"id-{name}"] = Network(id=f"id-{name}")
-            everything[f"id-{name}"].spec.annotations.name = name
-    return StackState(services, networks, secrets, configs, everything)
-
-
-def between(old: str, new: str, **options: Any) -> Plan:
-    return plan(stack(new), there(stack(old)), **options)
-
-
-def web(keys: str) -> str:
-    return f"services: {{web: {{image: 'x:1', {keys}}}}}\nvolumes: {{v: }}\nnetworks: {{n: }}"
-
-
-def changes(old: str, new: str) -> tuple[list[tuple[str, str | None, str | None]], bool]:
-    """What changes in service web between two sets of keys, and whether its tasks are replaced."""
-    (step,) = [step for step in between(web(old), web(new)).changes if step.kind == "service"]
-    assert step.action == "change"
-    return [(change.key, change.old, change.new) for change in step.changes], step.restarts
+from tests.unit.stacks.written import ENVIRONMENT, written
 
 
 @pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])

@@ -1,6 +1,5 @@
 """What is true of every file: never a traceback, config of config is the same, and what we take the cluster takes."""
 
-import io
 import json
 from contextlib import suppress
 from typing import Any
@@ -8,7 +7,6 @@ from typing import Any
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
-from ruamel.yaml import YAML
 
 from flota.manager.operations.rules import check_network, check_service
 from flota.rpc.errors import Unsupported
@@ -24,16 +22,7 @@ from flota.stacks.translation.stack import translate
 from tests.examples import fewer
 from tests.unit.stacks.help import plain
 from tests.unit.stacks.trees import ANYTHING, DOCUMENTS, NEARLY, NOISE
-
-ENVIRONMENT = {"X": "x"}
-
-
-def written(tree: Any) -> str:
-    """Any tree as YAML, by another writer than ours."""
-    yaml = YAML(typ="safe", pure=True)
-    out = io.StringIO()
-    yaml.dump(tree, out)
-    return out.getvalue()
+from tests.unit.stacks.written import ENVIRONMENT, written
 
 
 def loaded(*texts: str) -> Stack:

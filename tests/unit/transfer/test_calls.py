@@ -20,7 +20,7 @@ from flota.worker.volumes.copy_store import Copies
 from flota.worker.volumes.store import Volumes
 from flota.worker.volumes.transfer import sessions
 from flota.worker.volumes.transfer.calls import TransferCalls
-from tests.unit.images.test_other_nodes import Cluster
+from tests.unit.images.nodes import Cluster
 from tests.unit.transfer.trees import account
 
 

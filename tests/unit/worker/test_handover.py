@@ -8,7 +8,7 @@ from typing import Any
 from flota.v1.types_pb2 import TaskState
 from flota.worker.handover import Handover
 from tests.unit.worker.node import Node, virtual
-from tests.unit.worker.test_tasks import Worker, named, settle, update
+from tests.unit.worker.workers import Worker, named, settle, update
 
 SHUTDOWN = TaskState.TASK_STATE_SHUTDOWN
 

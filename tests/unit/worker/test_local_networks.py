@@ -14,7 +14,7 @@ from flota.v1.types_pb2 import IpamConfig
 from flota.worker.standalone.addresses import choose
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.network_attachments import NetworkAttachments
-from tests.unit.worker.test_wiring import Overlay
+from tests.unit.worker.overlay import Overlay
 
 SUBNET = IpamConfig(
     subnet="192.168.1.0/24", gateway="192.168.1.1", range="192.168.1.64/30", reserved={"printer": "192.168.1.65"}

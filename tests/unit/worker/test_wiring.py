@@ -1,74 +1,22 @@
 """Networks of a container without a service, changed at any moment of its life: the record counts."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from flota.overlay import KernelRefused, NotAttached, Sandbox
-from flota.overlay.model import Model
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument
 from flota.v1.containers_pb2 import PlainContainer
-from flota.v1.dispatcher_pb2 import AssignmentChange, AttachNetworkRequest
+from flota.v1.dispatcher_pb2 import AttachNetworkRequest
 from flota.v1.network_options import BRIDGE, HOST, NONE
-from flota.v1.objects_pb2 import Network, Task
+from flota.v1.objects_pb2 import Task
 from flota.v1.specs_pb2 import NetworkSpec
 from flota.v1.types_pb2 import IpamConfig, NetworkAttachment, NetworkAttachmentConfig
 from flota.worker.standalone.bridges import Bridges
 from flota.worker.standalone.network_attachments import NetworkAttachments
 from flota.worker.standalone.wiring import Wiring, updated_hosts
-
-
-class Overlay:
-    """Has what it is told to have; `events` are names that come and go, and networks of tasks as they change."""
-
-    def __init__(self) -> None:
-        self.tasks: dict[str, Task] = {}
-        self.events: list[str] = []
-        self.model = Model()
-        self.refuses = False
-        # Somebody waits until it may go on with a change.
-        self.gate = asyncio.Event()
-        self.gate.set()
-        self.changing = asyncio.Event()
-
-    def set_local(self, networks: list[Network]) -> None:
-        """They are looked at in no test."""
-
-    def apply(self, changes: Iterable[AssignmentChange], complete: bool) -> None:
-        changes = list(changes)
-        self.model.apply(changes, complete)
-        removed = AssignmentChange.ACTION_REMOVE
-        for change in changes:
-            self.events.append(f"{'withdrawn' if change.action == removed else 'told'} {change.peer.network_id[:4]}")
-
-    def attached(self) -> list[Task]:
-        return list(self.tasks.values())
-
-    def name_of(self, network_id: str) -> str:
-        return ""
-
-    async def attach(self, task: Task) -> Sandbox:
-        self.tasks[task.id] = task
-        return Sandbox(None, "", ())
-
-    async def change(self, task_id: str, networks: Sequence[NetworkAttachment]) -> None:
-        self.changing.set()
-        await self.gate.wait()
-        if task_id not in self.tasks:
-            raise NotAttached(task_id)
-        if self.refuses:
-            raise KernelRefused("a link", 1, "no")
-        del self.tasks[task_id].networks[:]
-        self.tasks[task_id].networks.extend(networks)
-        self.events.append("changed")
-
-    async def close(self, task_id: str) -> None:
-        """Nothing to close."""
-
-    async def detach(self, task_id: str) -> None:
-        self.tasks.pop(task_id, None)
+from tests.unit.worker.overlay import Overlay
 
 
 class Node:

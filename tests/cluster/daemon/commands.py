@@ -1,0 +1,44 @@
+"""Commands that the tests of daemons share."""
+
+import asyncio
+import sys
+from dataclasses import dataclass
+
+from flota.v1.control_pb2 import CreateServiceRequest, ListServicesRequest
+from flota.v1.control_pb2_grpc import ControlStub
+from flota.v1.specs_pb2 import ServiceSpec
+from tests.cluster.daemon.daemons import ROOT, Daemon
+
+
+async def create_service(daemon: Daemon, name: str) -> None:
+    spec = ServiceSpec()
+    spec.annotations.name = name
+    spec.task.container.image = "busybox"
+    spec.replicated.replicas = 0
+    async with daemon.channel() as channel:
+        await ControlStub(channel).CreateService(CreateServiceRequest(spec=spec))
+
+
+async def services(daemon: Daemon) -> set[str]:
+    async with daemon.channel() as channel:
+        answer = await ControlStub(channel).ListServices(ListServicesRequest())
+    return {service.spec.annotations.name for service in answer.services}
+
+
+@dataclass(frozen=True)
+class Ran:
+    status: int
+    out: str
+    err: str
+
+
+async def flota(daemon: Daemon, *argv: str) -> Ran:
+    """The command line, as a person on that machine runs it."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "flota.cli", "-H", f"unix://{daemon.run}/flota.sock", *argv,
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, cwd=ROOT,
+    )  # fmt: skip
+    out, err = await process.communicate()
+    # These daemons share the machine's hostname, and `node ls` warns of that.
+    said = [line for line in err.decode().splitlines(keepends=True) if not line.startswith("Warning: the hostname ")]
+    return Ran(process.returncode or 0, out.decode(), "".join(said))

@@ -1,0 +1,13 @@
+"""Serve an image store to other nodes."""
+
+from collections import Counter
+
+from tests.cluster.images.proxy import Proxy
+
+
+def served(way: Proxy) -> Counter[str]:
+    """Bytes by blob."""
+    found: Counter[str] = Counter()
+    for one in way.sent:
+        found[one.path.rpartition("/")[2]] += one.bytes
+    return found

@@ -1,0 +1,41 @@
+"""Run a test in a simulated swarm, and make its nodes unreachable."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import asynccontextmanager
+
+from tests.simulation.orchestration.machines import Machine
+from tests.simulation.orchestration.weather import Weather
+from tests.simulation.scenes import in_scene
+
+
+def story(nodes: int) -> Callable:
+    """Pass the test a simulated swarm with `nodes` machines as its first argument."""
+
+    @asynccontextmanager
+    async def scene():
+        async with Weather(1).alive(nodes) as world:
+            yield (world,)
+            await asyncio.sleep(0.5)
+
+    return in_scene(scene, provided=1)
+
+
+async def away(seconds: float, *machines: Machine) -> None:
+    """They are cut off for so long; returns when they have had time to come back."""
+    for machine in machines:
+        machine.cut()
+    await asyncio.sleep(seconds)
+    for machine in machines:
+        machine.set()
+    await asyncio.sleep(6)
+
+
+def another(world: Weather, machine: Machine) -> Machine:
+    return next(one for one in world.machines if one is not machine)
+
+
+async def seconds_to_replacement_task(world: Weather, service_id: str, within: float = 200) -> float:
+    began, runs = world.clock.now(), len(world.runs(service_id))
+    await world.until(lambda: len(world.runs(service_id)) > runs, within)
+    return world.runs(service_id)[runs].started - began

@@ -1,0 +1,47 @@
+"""The changes that a deploy plans between two Compose files."""
+
+from typing import Any
+
+from flota.specs.defaults import with_defaults
+from flota.stacks.model import Stack, StackState
+from flota.stacks.plan import Plan, plan
+from flota.v1.objects_pb2 import Config, Network, Secret, Service
+from tests.unit.stacks.help import stack
+
+
+def there(deployed: Stack) -> StackState:
+    """What the cluster has after a stack was deployed: ids for names, defaults written out, secrets without data."""
+    networks = {
+        spec.annotations.name: Network(id=f"id-{spec.annotations.name}", spec=spec) for spec in deployed.networks
+    }
+    services = {}
+    for spec in deployed.services:
+        service = Service(id="s", spec=with_defaults(spec))
+        for attachment in service.spec.task.networks:
+            attachment.target = f"id-{attachment.target}"
+        for secret in service.spec.task.container.secrets:
+            secret.secret_id = "id"
+        services[spec.annotations.name] = service
+    secrets = {spec.annotations.name: Secret(spec=spec) for spec in deployed.secrets}
+    configs = {spec.annotations.name: Config(spec=spec) for spec in deployed.configs}
+    everything = {network.id: network for network in networks.values()}
+    for kind, name in deployed.external:
+        if kind == "network":
+            everything[f"id-{name}"] = Network(id=f"id-{name}")
+            everything[f"id-{name}"].spec.annotations.name = name
+    return StackState(services, networks, secrets, configs, everything)
+
+
+def between(old: str, new: str, **options: Any) -> Plan:
+    return plan(stack(new), there(stack(old)), **options)
+
+
+def web(keys: str) -> str:
+    return f"services: {{web: {{image: 'x:1', {keys}}}}}\nvolumes: {{v: }}\nnetworks: {{n: }}"
+
+
+def changes(old: str, new: str) -> tuple[list[tuple[str, str | None, str | None]], bool]:
+    """What changes in service web between two sets of keys, and whether its tasks are replaced."""
+    (step,) = [step for step in between(web(old), web(new)).changes if step.kind == "service"]
+    assert step.action == "change"
+    return [(change.key, change.old, change.new) for change in step.changes], step.restarts

@@ -1,0 +1,16 @@
+"""Write generated projects as Compose files."""
+
+import io
+from typing import Any
+
+from ruamel.yaml import YAML
+
+ENVIRONMENT = {"X": "x"}
+
+
+def written(tree: Any) -> str:
+    """Any tree as YAML, by another writer than ours."""
+    yaml = YAML(typ="safe", pure=True)
+    out = io.StringIO()
+    yaml.dump(tree, out)
+    return out.getvalue()

@@ -1,0 +1,51 @@
+"""A worker's task manager with a simulated runtime."""
+
+import asyncio
+from pathlib import Path
+
+from flota.v1.dispatcher_pb2 import AssignmentChange
+from flota.v1.objects_pb2 import Task
+from flota.v1.task_states import short_name
+from flota.v1.types_pb2 import TaskState, TaskStatus
+from flota.worker.runtime.container import ContainerState
+from flota.worker.tasks.journal import Journal
+from flota.worker.tasks.tasks import Tasks
+from tests.unit.worker.node import Node, task
+
+
+def named(name: str, state: TaskState.ValueType = TaskState.TASK_STATE_ASSIGNED) -> Task:
+    made = task()
+    made.id = name
+    made.status.state = state
+    return made
+
+
+def update(*tasks: Task) -> list[AssignmentChange]:
+    return [AssignmentChange(task=one) for one in tasks]
+
+
+class Worker:
+    """Tasks on a node without a kernel; may be ended and begun anew."""
+
+    def __init__(self, path: Path, node: Node, containers: dict[str, ContainerState] | None = None) -> None:
+        self.node = node
+        self.reports: dict[str, str] = {}
+        self.journal = Journal(path / "journal")
+        self.tasks = Tasks(node.parts(), self.journal, self._report)
+        self.tasks.start(self.journal.open(), containers or {})
+
+    def _report(self, task_id: str, status: TaskStatus) -> None:
+        self.reports[task_id] = short_name(status.state)
+
+    async def crash(self) -> None:
+        """As far as what is remembered goes."""
+        await self.tasks.stop()
+        self.journal.close()
+
+    def known(self) -> set[str]:
+        return {one.id for one in self.tasks.all()}
+
+
+async def settle() -> None:
+    """Long enough for everything that has no reason to wait."""
+    await asyncio.sleep(5)
