@@ -321,7 +321,7 @@ async def test_a_lost_run_gets_a_replacement_task_which_is_dropped_when_the_firs
         assert (world.runs(), world.running()) == (["01:00 succeeded"], [])
 
 
-@pytest.mark.parametrize(("silence", "result"), [(120, "succeeded"), (600, "failed")])
+@pytest.mark.parametrize(("idle_time", "result"), [(120, "succeeded"), (600, "failed")])
 @on_virtual_time
 async def test_without_restarts_a_run_is_made_at_most_once(idle_time, result):
     async with jobs() as world:
