@@ -10,7 +10,9 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 
+from flota.base import conditions
 from flota.base.background import cancel, essential, lasting
+from flota.base.conditions import Code
 from flota.door.door import Door
 from flota.overlay import Network
 from flota.rpc.auth.identity import Identity
@@ -140,6 +142,7 @@ class Enrolment:
         self._door.restore()
         stack.callback(metrics.register(self._door.metrics))
         stack.callback(self.autonomy.save)
+        stack.callback(conditions.retain, Code.CLOCK_SKEW)
         running = [
             essential(self.session.run(), "the session with the managers"),
             essential(self._dispatch_messages(), "the managers' data about this node"),
@@ -201,6 +204,8 @@ class Enrolment:
 
     def _is_outdated(self) -> bool:
         told = self.description.current
+        if conditions.listed() != list(told.conditions):
+            return True
         if self._reach() != told.reach or self._bridges.held() != list(told.bridge_subnets):
             return True
         return self._runtime.volumes.directory_changed() or self._has_other_devices()

@@ -17,6 +17,7 @@ from typing import Any
 
 import structlog
 
+from flota.base import conditions
 from flota.base.background import cancel, essential
 from flota.door.proxy import close as close_door
 from flota.overlay import Network
@@ -41,6 +42,8 @@ from flota.v1.local_pb2 import (
     LocalContainer,
     RemoveAllTasksRequest,
     RemoveAllTasksResponse,
+    SetDaemonConditionsRequest,
+    SetDaemonConditionsResponse,
     WatchSessionRequest,
 )
 from flota.v1.local_pb2_grpc import AgentServicer, add_AgentServicer_to_server
@@ -117,6 +120,13 @@ class Agent(ImageCalls, BuildCalls, VolumeCalls, AgentServicer):
         if request.with_address_ranges:
             status.address_ranges.extend(await asyncio.to_thread(read_ranges))
         return status
+
+    async def SetDaemonConditions(
+        self, request: SetDaemonConditionsRequest, context: Any
+    ) -> SetDaemonConditionsResponse:
+        """Never fails."""
+        conditions.set_of_daemon(request.conditions)
+        return SetDaemonConditionsResponse()
 
     async def CheckNode(self, request: CheckNodeRequest, context: Any) -> CheckNodeResponse:
         """Raises FlotaError."""

@@ -18,6 +18,9 @@ from typing import Any, TypeVar
 
 import structlog
 
+from flota.base import conditions
+from flota.base.conditions import Code
+
 T = TypeVar("T")
 _log = structlog.get_logger("background")
 _ESSENTIAL = "essential"
@@ -25,6 +28,8 @@ _FIRST_PAUSE = 0.1
 _MAX_PAUSE = 10.0
 # After a run of so many seconds the backoff starts again at its first value.
 _STABLE = 30.0
+# Seconds without an error after which a restarted task no longer counts as failing.
+_RECOVERED_AFTER = 90.0
 
 
 class TaskGroup(asyncio.TaskGroup):
@@ -67,7 +72,7 @@ def _report_failure(task: asyncio.Task[None]) -> None:
 
 
 async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
-    """Run it until it returns or is cancelled; restart it after errors."""
+    """Await `run` until it returns or is cancelled. Errors restart it, and repeated ones become a node condition."""
     pause = _FIRST_PAUSE
     loop = asyncio.get_running_loop()
     while True:
@@ -84,6 +89,7 @@ async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
                 again_in=pause,
                 exc_info=error,
             )
+            conditions.report(Code.COMPONENT_FAILING, name, reason(error), ttl=_RECOVERED_AFTER)
         await asyncio.sleep(pause)
         pause = min(pause * 2, _MAX_PAUSE)
 

@@ -12,6 +12,8 @@ import logging
 import os
 import re
 import sys
+import time
+from collections.abc import Callable
 from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import TextIO, cast
@@ -29,6 +31,8 @@ _JSON = structlog.processors.JSONRenderer()
 _TOKEN = re.compile(r"(SWM(?:TKN|KEY))-[\w+/=-]+")
 # Seconds that a process waits for its last lines when it exits.
 _LAST_LINES = 1.0
+# The rate limit: seconds, repetitions of a line in that time, and different lines that are remembered.
+_REPEAT_WINDOW, _MAX_REPEATS, _MAX_WINDOWS = 60.0, 5, 1000
 
 
 class Lines(io.TextIOBase):
@@ -104,6 +108,39 @@ class Lines(io.TextIOBase):
             self._reason = reason
 
 
+class RateLimit:
+    """A structlog processor that drops repetitions of a warning or an error.
+
+    Two lines count as the same if they differ only in numbers, such as a backoff. The first _MAX_REPEATS are written.
+    After that, one line is written in each _REPEAT_WINDOW, with the number of dropped lines as `repeated`.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._lock = Lock()
+        # By line: when its window began, how many more may be written in it, and how many were dropped.
+        self._windows: dict[int, tuple[float, int, int]] = {}
+
+    def __call__(self, logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+        if method in ("debug", "info"):
+            return event
+        texts = (
+            repr(value) for name, value in event.items() if name != "exc_info" and not isinstance(value, int | float)
+        )
+        error = event.get("exc_info")
+        key, now = hash((*texts, repr(sys.exception() if error is True else error))), self._clock()
+        with self._lock:
+            began, allowed, dropped = self._windows.pop(key, (now, _MAX_REPEATS, 0))
+            if now - began >= _REPEAT_WINDOW:
+                began, allowed = now, 1 if dropped else _MAX_REPEATS
+            self._windows[key] = (began, allowed - 1, 0) if allowed else (began, 0, dropped + 1)
+            if len(self._windows) > _MAX_WINDOWS:
+                del self._windows[next(iter(self._windows))]
+        if not allowed:
+            raise structlog.DropEvent
+        return {**event, "repeated": dropped} if dropped else event
+
+
 def _written(logger: object, method: str, event: structlog.typing.EventDict) -> str:
     """As JSON, without join tokens and unlock keys, which may be part of an error's words."""
     line = str(_JSON(logger, method, event))
@@ -125,6 +162,7 @@ def configure(process: str, node: str = "") -> None:
 
     structlog.configure(
         processors=[
+            RateLimit(),
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso"),

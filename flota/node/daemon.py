@@ -9,6 +9,7 @@ import signal
 import socket
 import sys
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import structlog
 
@@ -18,6 +19,7 @@ from flota.base.own_memory import disable_core_dumps
 from flota.base.unused_memory import give_back_memory
 from flota.node.address_changes import AddressWatch
 from flota.node.cluster_sync import ClusterSync
+from flota.node.conditions import forward_conditions
 from flota.node.node import Node, Programs
 from flota.node.options import DaemonOptions
 from flota.node.paths import CannotStart, NodePaths
@@ -105,6 +107,7 @@ async def _run(node: Node, notifier: Notifier) -> str:
                 group.create_task(lasting(AddressWatch(node).run, "following this machine's addresses")),
                 group.create_task(lasting(node.gateway.run, "the socket of Docker's clients")),
                 group.create_task(lasting(node.dashboard.run, "the dashboard")),
+                group.create_task(lasting(partial(forward_conditions, node.worker), "reporting of conditions")),
                 group.create_task(lasting(give_back_memory, "unused memory")),
                 group.create_task(_notify_ready(node, notifier)),
             ]

@@ -79,6 +79,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """`managers` are the addresses workers may connect to, `root_ca` PEM of the roots they shall trust,
         `credential_helpers` see registry_auth.py, `unreachable` the nodes of managers that do not answer."""
         self._store = store
+        self._clock = clock
         self._helpers = Helpers(credential_helpers or {})
         self._needed_images = NeededImages(store)
         self._make_term = partial(Term, store, clock, rng, managers, root_ca, own_node_id, unreachable)
@@ -175,7 +176,8 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         description = request.description if request.HasField("description") else None
         usage = request.usage if request.HasField("usage") else None
         images = request.images if request.HasField("images") else None
-        return heartbeat_response(self._now().heartbeat(node_id, request.session_id, description, usage, images))
+        period = self._now().heartbeat(node_id, request.session_id, description, usage, images)
+        return heartbeat_response(period, self._clock.now())
 
     async def Reports(self, reports: AsyncIterator[WorkerReport], context: Any) -> AsyncIterator[ReportAnswer]:
         """Each report is answered with what the call for it would raise."""

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from google.protobuf.duration_pb2 import Duration
 
+from flota.manager.clock import timestamp
 from flota.rpc.errors import FlotaError, InvalidArgument, status_of
 from flota.v1.dispatcher_pb2 import (
     ConfirmAssignmentsRequest,
@@ -88,6 +89,8 @@ class ReportStream:
         self._news.set()
 
 
-def heartbeat_response(period: float) -> HeartbeatResponse:
-    """`period`: seconds until the next one is due."""
-    return HeartbeatResponse(period=Duration(seconds=int(period), nanos=int(period % 1 * 1e9)))
+def heartbeat_response(period: float, now: float) -> HeartbeatResponse:
+    """`period` is the time until the next heartbeat is due, and `now` the leader's clock, both in seconds."""
+    return HeartbeatResponse(
+        period=Duration(seconds=int(period), nanos=int(period % 1 * 1e9)), leader_time=timestamp(now)
+    )

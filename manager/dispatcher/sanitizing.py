@@ -11,6 +11,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from flota.base.conditions import limited
 from flota.manager.store.tables import Reader
 from flota.v1.address_ranges import MAX_RANGES, parsed
 from flota.v1.network_devices import MAX_DEVICES
@@ -69,6 +70,9 @@ def described(told: NodeDescription) -> NodeDescription:
     keys = [key for key in result.tunnel_keys if is_tunnel_key(key)][-MAX_KEYS:]
     del result.tunnel_keys[:]
     result.tunnel_keys.extend(keys)
+    conditions = limited(result.conditions)
+    del result.conditions[:]
+    result.conditions.extend(conditions)
     if result.HasField("reach"):
         _limit_reach(result.reach)
     del result.subnets[MAX_SUBNETS:]

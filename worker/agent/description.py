@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from pathlib import Path
 
+from flota.base import conditions
 from flota.base.notifier import Notifier
 from flota.base.stored import release
 from flota.rpc.auth import x509_facts
@@ -141,6 +142,7 @@ def describe(
         address_ranges=address_ranges,
         bridge_subnets=bridge_subnets,
         renumbers_networks=True,
+        conditions=conditions.listed(),
     )
 
 

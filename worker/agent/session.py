@@ -6,6 +6,7 @@ does not decide that, nor does it interpret assignments.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Protocol
@@ -43,6 +44,7 @@ from flota.v1.images_pb2 import (
 )
 from flota.v1.objects_pb2 import NodeDescription
 from flota.worker.agent.assignments import Assembly, Assigned, Gap
+from flota.worker.agent.clock_skew import check_clock
 from flota.worker.agent.description import Description
 from flota.worker.agent.reporter import Reporter, Update
 from flota.worker.agent.reports import SESSION_ENDED, Reports
@@ -193,7 +195,10 @@ class Session:
             images = self._description.images
             if images != held:
                 request.images.CopyFrom(images)
+            sent_at = time.time()
             answer = await self._reports.heartbeat(request, limit)
+            if answer.HasField("leader_time"):
+                check_clock(sent_at, answer.leader_time.ToNanoseconds() / 1e9, time.time())
             described, held = now, images
             period = answer.period.seconds + answer.period.nanos / 1e9
             limit = max(self._timeout, period)

@@ -21,6 +21,7 @@ from flota.v1 import types_pb2 as _types_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 import builtins as _builtins
@@ -209,18 +210,24 @@ class HeartbeatResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     PERIOD_FIELD_NUMBER: _builtins.int
+    LEADER_TIME_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def period(self) -> _duration_pb2.Duration:
         """Send the next one within this time (jittered by the dispatcher). Three times as long without one: DOWN."""
+
+    @_builtins.property
+    def leader_time(self) -> _timestamp_pb2.Timestamp:
+        """The leader's clock when it answered. Unset before 0.3.0."""
 
     def __init__(
         self,
         *,
         period: _duration_pb2.Duration | None = ...,
+        leader_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["period", b"period"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["leader_time", b"leader_time", "period", b"period"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["period", b"period"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_time", b"leader_time", "period", b"period"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -458,6 +465,7 @@ class NetworkService(_message.Message):
     MEASURED_FIELD_NUMBER: _builtins.int
     CANARY_PERCENT_FIELD_NUMBER: _builtins.int
     TRUSTED_PROXIES_FIELD_NUMBER: _builtins.int
+    ANSWERS_PROBES_FIELD_NUMBER: _builtins.int
     network_id: _builtins.str
     service_id: _builtins.str
     service_name: _builtins.str
@@ -470,6 +478,8 @@ class NetworkService(_message.Message):
     measured: _builtins.bool
     """On the ingress network: nodes report the requests of its routes; the share of them that its canaries get."""
     canary_percent: _builtins.int
+    answers_probes: _builtins.bool
+    """Its tasks cannot filter packets, so a probe of the data path that they do not answer was lost. Unset before 0.3.0."""
     @_builtins.property
     def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -505,10 +515,11 @@ class NetworkService(_message.Message):
         measured: _builtins.bool = ...,
         canary_percent: _builtins.int = ...,
         trusted_proxies: _abc.Iterable[_builtins.str] | None = ...,
+        answers_probes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sleep_after", b"sleep_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "answers_probes", b"answers_probes", "balance", b"balance", "canary_percent", b"canary_percent", "measured", b"measured", "mode", b"mode", "network_id", b"network_id", "ports", b"ports", "routes", b"routes", "service_id", b"service_id", "service_name", b"service_name", "sleep_after", b"sleep_after", "trusted_proxies", b"trusted_proxies", "virtual_ip", b"virtual_ip", "virtual_ipv6", b"virtual_ipv6"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1979,6 +1979,43 @@ class PruneVolumesResponse(_message.Message):
 Global___PruneVolumesResponse: _TypeAlias = PruneVolumesResponse  # noqa: Y015
 
 @_typing.final
+class SetDaemonConditionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[_objects_pb2.NodeCondition]:
+        """All of them: they replace the earlier ones."""
+
+    def __init__(
+        self,
+        *,
+        conditions: _abc.Iterable[_objects_pb2.NodeCondition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetDaemonConditionsRequest: _TypeAlias = SetDaemonConditionsRequest  # noqa: Y015
+
+@_typing.final
+class SetDaemonConditionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SetDaemonConditionsResponse: _TypeAlias = SetDaemonConditionsResponse  # noqa: Y015
+
+@_typing.final
 class AgentStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -334,6 +334,11 @@ class AgentStub:
                 request_serializer=flota_dot_v1_dot_local__pb2.AgentStatusRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_local__pb2.AgentStatusResponse.FromString,
                 _registered_method=True)
+        self.SetDaemonConditions = channel.unary_unary(
+                '/flota.v1.Agent/SetDaemonConditions',
+                request_serializer=flota_dot_v1_dot_local__pb2.SetDaemonConditionsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_local__pb2.SetDaemonConditionsResponse.FromString,
+                _registered_method=True)
         self.CheckNode = channel.unary_unary(
                 '/flota.v1.Agent/CheckNode',
                 request_serializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.SerializeToString,
@@ -485,6 +490,13 @@ class AgentServicer:
 
     def Status(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetDaemonConditions(self, request, context):
+        """The daemon's own conditions, which the worker reports to the managers together with its own.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -678,6 +690,11 @@ def add_AgentServicer_to_server(servicer, server):
                     request_deserializer=flota_dot_v1_dot_local__pb2.AgentStatusRequest.FromString,
                     response_serializer=flota_dot_v1_dot_local__pb2.AgentStatusResponse.SerializeToString,
             ),
+            'SetDaemonConditions': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetDaemonConditions,
+                    request_deserializer=flota_dot_v1_dot_local__pb2.SetDaemonConditionsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_local__pb2.SetDaemonConditionsResponse.SerializeToString,
+            ),
             'CheckNode': grpc.unary_unary_rpc_method_handler(
                     servicer.CheckNode,
                     request_deserializer=flota_dot_v1_dot_checks__pb2.CheckNodeRequest.FromString,
@@ -869,6 +886,33 @@ class Agent:
             '/flota.v1.Agent/Status',
             flota_dot_v1_dot_local__pb2.AgentStatusRequest.SerializeToString,
             flota_dot_v1_dot_local__pb2.AgentStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetDaemonConditions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Agent/SetDaemonConditions',
+            flota_dot_v1_dot_local__pb2.SetDaemonConditionsRequest.SerializeToString,
+            flota_dot_v1_dot_local__pb2.SetDaemonConditionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

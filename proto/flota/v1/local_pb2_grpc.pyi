@@ -109,6 +109,8 @@ class AgentStub:
     a certificate to rotate means a new certificate, a changed list of managers is kept for the next start.
     """
     Status: _grpc.UnaryUnaryMultiCallable[_local_pb2.AgentStatusRequest, _local_pb2.AgentStatusResponse]
+    SetDaemonConditions: _grpc.UnaryUnaryMultiCallable[_local_pb2.SetDaemonConditionsRequest, _local_pb2.SetDaemonConditionsResponse]
+    """The daemon's own conditions, which the worker reports to the managers together with its own."""
     CheckNode: _grpc.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]
     """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
     RemoveAllTasks: _grpc.UnaryUnaryMultiCallable[_local_pb2.RemoveAllTasksRequest, _local_pb2.RemoveAllTasksResponse]
@@ -163,6 +165,8 @@ class AgentAsyncStub(AgentStub):
     a certificate to rotate means a new certificate, a changed list of managers is kept for the next start.
     """
     Status: _aio.UnaryUnaryMultiCallable[_local_pb2.AgentStatusRequest, _local_pb2.AgentStatusResponse]  # type: ignore[assignment]
+    SetDaemonConditions: _aio.UnaryUnaryMultiCallable[_local_pb2.SetDaemonConditionsRequest, _local_pb2.SetDaemonConditionsResponse]  # type: ignore[assignment]
+    """The daemon's own conditions, which the worker reports to the managers together with its own."""
     CheckNode: _aio.UnaryUnaryMultiCallable[_checks_pb2.CheckNodeRequest, _checks_pb2.CheckNodeResponse]  # type: ignore[assignment]
     """NetworkChecks.CheckNode, over the worker's session. UNAVAILABLE without one."""
     RemoveAllTasks: _aio.UnaryUnaryMultiCallable[_local_pb2.RemoveAllTasksRequest, _local_pb2.RemoveAllTasksResponse]  # type: ignore[assignment]
@@ -226,6 +230,14 @@ class AgentServicer(metaclass=_abc_1.ABCMeta):
         request: _local_pb2.AgentStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_local_pb2.AgentStatusResponse, _abc.Awaitable[_local_pb2.AgentStatusResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def SetDaemonConditions(
+        self,
+        request: _local_pb2.SetDaemonConditionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_local_pb2.SetDaemonConditionsResponse, _abc.Awaitable[_local_pb2.SetDaemonConditionsResponse]]:
+        """The daemon's own conditions, which the worker reports to the managers together with its own."""
 
     @_abc_1.abstractmethod
     def CheckNode(

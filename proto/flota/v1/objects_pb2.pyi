@@ -171,6 +171,7 @@ class NodeDescription(_message.Message):
     HARDWARE_ID_FIELD_NUMBER: _builtins.int
     CONFIRMED_AT_FIELD_NUMBER: _builtins.int
     BRIDGE_SUBNETS_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
     hostname: _builtins.str
     data_path_address: _builtins.str
     """Where other nodes reach its VXLAN endpoint."""
@@ -246,6 +247,10 @@ class NodeDescription(_message.Message):
     def bridge_subnets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """IPv4 subnets that it chose for its own networks (driver bridge), and cannot give up: no network of the swarm is given one."""
 
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCondition]:
+        """What the node keeps failing to do, sorted by code and subject. Workers before 0.3.0 report none."""
+
     def __init__(
         self,
         *,
@@ -275,14 +280,45 @@ class NodeDescription(_message.Message):
         hardware_id: _builtins.str = ...,
         confirmed_at: _builtins.int = ...,
         bridge_subnets: _abc.Iterable[_builtins.str] | None = ...,
+        conditions: _abc.Iterable[Global___NodeCondition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "platform", b"platform", "reach", b"reach", "resources", b"resources", "tls_info", b"tls_info"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_ranges", b"address_ranges", "boot_id", b"boot_id", "bridge_subnets", b"bridge_subnets", "conditions", b"conditions", "confirmed_at", b"confirmed_at", "copies_volumes", b"copies_volumes", "data_path_address", b"data_path_address", "door_faults", b"door_faults", "door_trouble", b"door_trouble", "engine", b"engine", "hardware_id", b"hardware_id", "hostname", b"hostname", "moved_at", b"moved_at", "network_devices", b"network_devices", "platform", b"platform", "prefetches_images", b"prefetches_images", "pressures", b"pressures", "reach", b"reach", "renumbers_networks", b"renumbers_networks", "resources", b"resources", "shutting_down", b"shutting_down", "silent_ports", b"silent_ports", "subnets", b"subnets", "tls_info", b"tls_info", "tunnel_keys", b"tunnel_keys", "volumes", b"volumes", "wireguard", b"wireguard"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
+
+@_typing.final
+class NodeCondition(_message.Message):
+    """NodeCondition is a failure on a node that has persisted for a while. It ends when the node no longer reports it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CODE_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
+    """The kind of failure, such as "network-not-applied". A newer node may report codes that the leader does not know."""
+    subject: _builtins.str
+    """What is affected, such as a network or a task; for "data-path-loss" the id of the other node."""
+    cause: _builtins.str
+    """One line, usually the error message."""
+    def __init__(
+        self,
+        *,
+        code: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        cause: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "code", b"code", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeCondition: _TypeAlias = NodeCondition  # noqa: Y015
 
 @_typing.final
 class NodeReach(_message.Message):

@@ -5,12 +5,14 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+import structlog
 
 from flota.base import logging as module
-from flota.base.logging import Lines
+from flota.base.logging import Lines, RateLimit
 
 PROGRAM = """
 import sys
@@ -122,3 +124,15 @@ except KeyError:
     assert "SWMTKN-… SWMKEY-…" in told["exc_value"]
     for secret in ("hunter2", "abc123", "def456", "a+b/c"):
         assert secret not in said.stderr
+
+
+def test_a_repeated_warning_is_written_once_a_minute_with_its_count():
+    now = 0.0
+    limit, written = RateLimit(lambda: now), []
+    for now in range(125):
+        with suppress(structlog.DropEvent):
+            event = limit(None, "warning", {"event": "refused", "again_in": now / 2})
+            written.append((now, event.get("repeated")))
+        assert limit(None, "warning", {"event": "refused", "task": f"t{now}"})
+        assert limit(None, "info", {"event": "session"})
+    assert written == [*((second, None) for second in range(5)), (60, 55), (120, 59)]

@@ -1,0 +1,149 @@
+"""Node conditions: what this process keeps failing to do, for the leader's list of problems.
+
+Any part of a node, on any thread, calls `report` when an attempt fails and `clear` when one succeeds. A condition is
+listed only once it has persisted, so callers need not tell transient failures from lasting ones. The worker sends the
+list with the node's description when it changes, and manager/problems/rules/node_conditions.py turns it into problems.
+
+Like logs and metrics, the conditions belong to the process. Viewers can read them: a cause must not contain a secret.
+"""
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import chain, islice, zip_longest
+from threading import Lock
+
+from flota.v1.objects_pb2 import NodeCondition
+
+# Seconds for which a condition must persist before it is listed.
+PERSISTENCE = 15.0
+# Minimum seconds between two changes of a listed condition's cause. Each change is a write to the store.
+CAUSE_INTERVAL = 300.0
+MAX_LISTED = 20
+MAX_TRACKED = 1000
+MAX_TEXT_LENGTH = 300
+
+
+class Code(StrEnum):
+    """The kinds of conditions. Each value is also the code of a problem."""
+
+    NETWORK_NOT_APPLIED = "network-not-applied"
+    COMPONENT_FAILING = "node-component-failing"
+    CERTIFICATE_NOT_RENEWED = "node-certificate-not-renewed"
+    TASK_STUCK = "task-stuck"
+    CLOCK_SKEW = "clock-skew"
+    LOGS_NOT_SHIPPED = "logs-not-shipped"
+    PATH_LOSS = "data-path-loss"
+    BALANCER_LOSS = "load-balancer-loss"
+
+
+@dataclass
+class _Entry:
+    listed_from: float
+    is_confirmed: bool
+    expires_at: float
+    cause: str
+    cause_at: float
+
+    def is_listed(self, now: float) -> bool:
+        return self.is_confirmed and self.listed_from <= now
+
+
+class Conditions:
+    """A set of conditions, each identified by its code and subject. Thread-safe."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._lock = Lock()
+        self._entries: dict[tuple[str, str], _Entry] = {}
+        self._of_daemon: list[NodeCondition] = []
+
+    def report(
+        self, code: Code, subject: str, cause: str, *, after: float = PERSISTENCE, ttl: float = math.inf
+    ) -> None:
+        """Record a failure. It is listed `after` seconds from the first report, unless it is cleared before.
+
+        A caller that never sees a success passes `ttl`. The condition then ends that many seconds after the last
+        report, and it is listed only once the failure has happened again after `after` seconds.
+        """
+        now = self._clock()
+        with self._lock:
+            entry = self._entries.get((code, subject))
+            if entry is None and len(self._entries) >= MAX_TRACKED:
+                return
+            if entry is None or entry.expires_at <= now:
+                entry = self._entries[code, subject] = _Entry(now + after, ttl == math.inf, now + ttl, cause, now)
+            entry.expires_at = now + ttl
+            if not entry.is_listed(now) or now - entry.cause_at >= CAUSE_INTERVAL:
+                entry.cause, entry.cause_at = cause, now
+            entry.is_confirmed |= entry.listed_from <= now
+
+    def clear(self, code: Code, subject: str) -> None:
+        """End a condition, if it exists."""
+        with self._lock:
+            self._entries.pop((code, subject), None)
+
+    def retain(self, code: Code, subjects: Collection[str] = ()) -> None:
+        """End all conditions with this code, except those of `subjects`."""
+        with self._lock:
+            for key in [key for key in self._entries if key[0] == code and key[1] not in subjects]:
+                del self._entries[key]
+
+    @contextmanager
+    def during(self, code: Code, subject: str, cause: str, *, after: float = PERSISTENCE) -> Iterator[None]:
+        """List a condition while the block has been running for more than `after` seconds."""
+        self.report(code, subject, cause, after=after)
+        try:
+            yield
+        finally:
+            self.clear(code, subject)
+
+    def set_of_daemon(self, conditions: Iterable[NodeCondition]) -> None:
+        """In the worker: replace the conditions that the daemon's process has listed."""
+        self._of_daemon = list(conditions)
+
+    def listed(self) -> list[NodeCondition]:
+        """The conditions that have persisted, in a stable order and within the limits."""
+        now = self._clock()
+        with self._lock:
+            self._entries = {key: entry for key, entry in self._entries.items() if entry.expires_at > now}
+            found = [
+                NodeCondition(code=code, subject=_shortened(subject), cause=_shortened(entry.cause))
+                for (code, subject), entry in self._entries.items()
+                if entry.is_listed(now)
+            ]
+        return limited([*found, *self._of_daemon])
+
+
+def limited(conditions: Iterable[NodeCondition]) -> list[NodeCondition]:
+    """At most MAX_LISTED conditions, sorted. The codes take turns, so that many of one code do not hide another."""
+    by_code: dict[str, list[NodeCondition]] = {}
+    for condition in sorted({_key(one): one for one in conditions}.values(), key=_key):
+        by_code.setdefault(condition.code, []).append(condition)
+    in_turns = (one for one in chain.from_iterable(zip_longest(*by_code.values())) if one is not None)
+    return [
+        NodeCondition(code=_shortened(one.code), subject=_shortened(one.subject), cause=_shortened(one.cause))
+        for one in sorted(islice(in_turns, MAX_LISTED), key=_key)
+    ]
+
+
+def _key(condition: NodeCondition) -> tuple[str, str]:
+    return condition.code, condition.subject
+
+
+def _shortened(text: str) -> str:
+    """One line of valid UTF-8. File names in error messages may contain surrogates, which protobuf refuses."""
+    line = " ".join(text.encode(errors="replace").decode().split())
+    return line if len(line) <= MAX_TEXT_LENGTH else line[: MAX_TEXT_LENGTH - 1] + "…"
+
+
+_OF_PROCESS = Conditions()
+report = _OF_PROCESS.report
+clear = _OF_PROCESS.clear
+retain = _OF_PROCESS.retain
+during = _OF_PROCESS.during
+set_of_daemon = _OF_PROCESS.set_of_daemon
+listed = _OF_PROCESS.listed
