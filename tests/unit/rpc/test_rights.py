@@ -31,6 +31,7 @@ def test_every_call_to_the_machine_itself_has_its_role_or_is_closed_to_people() 
         *("Agent/WatchSession", "Agent/RemoveAllTasks", "Agent/HandOver", "Agent/GetSignatures"),
         "Agent/KeepImage",
         "Agent/CheckNode",
+        "Agent/SetDaemonConditions",
         "Agent/PrefetchImages",
     }
     there = {
