@@ -10,7 +10,7 @@ JOBS ?= 3
 SLOW_JOBS ?= 5
 SEEDS ?= 2000
 
-.PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm fmt proto docs deb repository deb-test vm-test machine-test man screenshots clean
+.PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean
 
 help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -95,7 +95,10 @@ docs: python ## the reference pages that are made from the code
 	@$(PYTHON) -m flota.cli.reference docs/reference/commands.md
 	@$(PYTHON) -m flota.node.metrics_page docs/reference/metrics.md
 
-screenshots: setup ## the pictures of docs/dashboard.md, from a lab and a browser
+site: python ## the manual as a website with search, in build/site (read it: python3 -m http.server -b 127.0.0.1 -d build/site)
+	@tools/site/build
+
+screenshots: setup ## the pictures of docs/reference/dashboard.md, from a lab and a browser
 	@$(PYTHON) -m tests.cluster.dashboard.screenshots docs/images
 
 man: python ## manual pages of all commands, in build/man (read one: man -M build/man flota-stack-deploy)

@@ -60,7 +60,7 @@ Address={address}/24
 Gateway={gateway}
 IPv6AcceptRA=no
 """
-# As in docs/install.md.
+# As in docs/getting-started/install.md.
 URL = f"http://{SUBNET}.1:8000"
 INSTALL = f"wget -nv -O- {URL}/install.sh | sh -s"
 # The parent of the machines' control groups.

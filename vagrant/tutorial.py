@@ -1,4 +1,4 @@
-"""The story of vm-test that runs docs/tutorial.md as it is written.
+"""The story of vm-test that runs docs/getting-started/tutorial.md as it is written.
 
 Blocks marked `sh` are run line by line; a line that ends with `# prints: TEXT` must print that. A block that follows a
 file's name is that file. No registry is in reach, so the tutorial's image is made of Debian's PostgreSQL and busybox.
@@ -53,9 +53,9 @@ def tutorial(typed: Typing, machines: Machines) -> None:
     for machine in all_:
         with_user(machine, key)
         laptop.inside("sh", "-c", f"echo {machine.address} {machine.name}.example.com >>/etc/hosts")
-    typed.say("\n# docs/tutorial.md")
+    typed.say("\n# docs/getting-started/tutorial.md")
     variables = ""
-    for name, text in steps((ROOT / "docs/tutorial.md").read_text()):
+    for name, text in steps((ROOT / "docs/getting-started/tutorial.md").read_text()):
         if name == "compose.yml":
             write(all_[0], "/tmp/image/entrypoint", ENTRYPOINT)
             write(all_[0], "/tmp/image/Dockerfile", DOCKERFILE)

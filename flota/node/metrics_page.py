@@ -32,7 +32,7 @@ _INTRODUCTION = """# Metrics
 
 What the processes of a node tell Prometheus, each on a port of its own: a manager on 9323 (`flota daemon
 --manager-metrics`), the worker of every node on 9324 (`--worker-metrics`). Each has `process_*` and `python_*` besides.
-[monitoring.md](../monitoring.md) says what to do with it. This page is made by `make docs`.
+[monitoring.md](../guides/monitoring.md) says what to do with it. This page is made by `make docs`.
 
 Names that begin with `flota_` are flota's own. `swarm_*` and `engine_daemon_*` are what Docker's daemon calls the same
 figures, `container_*` and `machine_*` are cAdvisor's: dashboards and alerts that were made for those go on.

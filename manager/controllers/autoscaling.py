@@ -1,4 +1,4 @@
-"""How many replicas a service needs for its load (docs/autoscaling.md). Pure; load.py collects the samples.
+"""How many replicas a service needs for its load (docs/reference/autoscaling.md). Pure; load.py collects the samples.
 
 Each look gives a `Recommendation`. The number rises to the lowest recommendation of the last seconds, so that one
 sample changes nothing, and falls to the highest of the last minutes. These are kept in memory only: a new leader has

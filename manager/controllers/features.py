@@ -4,7 +4,7 @@ During an upgrade managers of two releases share one log. Data that an older rel
 only when no such manager is left. Each release has a level, and managers tell theirs when they open a stream to each
 other. The leader raises the cluster's level to the lowest of them when it has heard from all for ten minutes; until
 then one can go back to the older release. The level never falls, and a manager with a lower one cannot join.
-docs/architecture/releases.md says how to add something that needs a level.
+docs/internals/releases.md says how to add something that needs a level.
 """
 
 import asyncio

@@ -26,7 +26,10 @@ _SERVICE = "/flota.v1.NodeUpgrades/"
 _AT_ONCE = 50
 _LIMIT = 150.0
 # What a node says whose release does not have this service.
-_TOO_OLD = "its flota is too old to upgrade itself: install the new release there by hand this time (docs/install.md)"
+_TOO_OLD = (
+    "its flota is too old to upgrade itself: install the new release there by hand this time "
+    "(docs/getting-started/install.md)"
+)
 _KEEPS_NONE = "its flota is too old to keep packages: install the file there with apt this time"
 
 

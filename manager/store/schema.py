@@ -54,7 +54,7 @@ class Kind:
     indices: dict[str, Keys] = field(default_factory=dict)
     # The keys of all indices at once, in their order, for kinds where a special function pays off.
     keys: Callable[[Any], list[Iterable[Hashable]]] | None = None
-    # The cluster's feature level from which on there may be such objects (docs/architecture/releases.md).
+    # The cluster's feature level from which on there may be such objects (docs/internals/releases.md).
     since: int = 0
 
 

@@ -1,4 +1,7 @@
-"""Where the only writer of a volume with driver options may go. Such a volume has no home (docs/volumes.md). Pure."""
+"""Where the only writer of a volume with driver options may go. Such a volume has no home. Pure.
+
+See docs/reference/volumes.md.
+"""
 
 from collections.abc import Iterator
 

@@ -1,8 +1,10 @@
-"""Homes of local volumes: where a task must run to find its data, and the writes that record it (docs/volumes.md).
+"""Homes of local volumes: where a task must run to find its data, and the writes that record it.
 
 Pure. The scheduler asks `bindings` before it chooses a node, and calls `claim` in the transaction that assigns the
 task. volumes/home_tracker.py keeps the homes up to date afterwards. Below feature level 4 no home is stored: a task is
 then bound by its service's history, and by the nodes that report the volume.
+
+See docs/reference/volumes.md.
 """
 
 import hashlib

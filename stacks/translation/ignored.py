@@ -1,6 +1,6 @@
 """Keys of the Compose Specification without effect in a swarm: each is reported once, with the services that have it.
 
-docs/compose.md has the same table for users.
+docs/reference/compose.md has the same table for users.
 """
 
 from __future__ import annotations

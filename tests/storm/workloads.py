@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 NETWORK = "storm"
 WEB_PORT, DOOR_PORT, WEB_HOST = 8080, 80, "web.test"
-# Seconds of silence after which a single replica gets a replacement task by default (docs/failures.md).
+# Seconds of silence after which a single replica gets a replacement task by default (docs/reference/failures.md).
 LOST_AFTER = 15.0
 
 

@@ -1,4 +1,4 @@
-"""What the documents say of the tree is there: files by their names, what links lead to, commands and their flags."""
+"""The files, links, commands and flags that the documents mention exist."""
 
 import re
 from collections.abc import Iterator
@@ -12,12 +12,18 @@ from flota.cli.main import root
 from flota.lab.__main__ import lab
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+DOCS = ROOT / "docs"
+DOCUMENTS = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 ROOMS = ("bench", "flota", "manager", "overlay", "proto", "stacks", "tests", "tools", "vagrant", "worker")
 SOURCES = {f"/{path.relative_to(ROOT)}" for room in ROOMS for path in (ROOT / room).rglob("*.*")}
 FENCED = re.compile(r"^```.*?\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
-every_document = pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
+
+def page_name(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
+every_document = pytest.mark.parametrize("document", DOCUMENTS, ids=page_name)
 
 
 @every_document
@@ -79,11 +85,9 @@ def test_commands_have_the_flags_that_are_shown(document: Path) -> None:
     assert [missing for line in command_lines(document.read_text()) if (missing := unknown(line.split()))] == []
 
 
-FOR_DEVELOPERS = {"benchmarks.md", "rooms.md", "testing.md", "walk.md"}
 USERS_PAGES = [
     ROOT / "README.md",
-    *(page for page in sorted((ROOT / "docs").glob("*.md")) if page.name not in FOR_DEVELOPERS),
-    *sorted((ROOT / "docs/reference").glob("*.md")),
+    *(page for part in ("getting-started", "guides", "reference") for page in sorted((DOCS / part).glob("*.md"))),
 ]
 HISTORY = re.compile(
     r"\btests/|\btest_\w+|\ba050446|\b8374647|\bcommit `?[0-9a-f]{7}|(?<![\d.])0\.1\.0(?!\.?\d)"
@@ -93,12 +97,24 @@ HISTORY = re.compile(
 )
 
 
-@pytest.mark.parametrize("page", USERS_PAGES, ids=lambda path: path.name)
+@pytest.mark.parametrize("page", USERS_PAGES, ids=page_name)
 def test_users_pages_name_no_tests_commits_or_earlier_releases(page: Path) -> None:
-    """Tests belong in docs/testing.md, history in CHANGELOG.md."""
+    """Tests belong in docs/internals/testing.md, history in CHANGELOG.md."""
     assert HISTORY.findall(" ".join(page.read_text().split())) == []
 
 
-@pytest.mark.parametrize("page", USERS_PAGES[1:], ids=lambda path: path.name)
-def test_the_readme_links_every_users_page(page: Path) -> None:
-    assert f"({page.relative_to(ROOT)})" in (ROOT / "README.md").read_text()
+def test_the_index_links_every_page() -> None:
+    index = DOCS / "README.md"
+    pages = [page.relative_to(DOCS) for page in DOCS.rglob("*.md") if page != index]
+    assert [page for page in pages if f"({page})" not in index.read_text()] == []
+
+
+def test_pages_that_the_code_mentions_exist() -> None:
+    sources = [ROOT / name[1:] for name in SOURCES if name.endswith((".py", ".proto", ".sh", ".html"))]
+    mentions = {
+        (source.name, page)
+        for source in [ROOT / "Makefile", *sources]
+        for page in re.findall(r"(?<![\w/!])docs/[a-z/-]+\.md", source.read_text())
+    }
+    assert len(mentions) > 20
+    assert [(source, page) for source, page in sorted(mentions) if not (ROOT / page).exists()] == []

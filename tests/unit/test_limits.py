@@ -1,4 +1,4 @@
-"""Limits of docs/security.md, each just below and just above, where its own tests only go far beyond.
+"""Limits of docs/reference/security.md, each just below and just above, where its own tests only go far beyond.
 
 What reads something of an image, a container or the network does so under a cap: without its limit it fails there.
 """
@@ -250,7 +250,7 @@ async def test_a_manifest_and_a_configuration_of_an_image() -> None:
 
 
 def test_each_guard_of_the_page_names_a_test_that_is_there() -> None:
-    text = (ROOT / "docs/testing.md").read_text()
+    text = (ROOT / "docs/internals/testing.md").read_text()
     rows = [line for line in text.splitlines() if line.startswith("| ") and re.search(r"`tests/[\w/]+\.py", line)]
     assert len(rows) > 10
     for row in rows:

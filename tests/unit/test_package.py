@@ -74,7 +74,7 @@ def test_the_install_script_waits_for_an_apt_that_is_busy(tmp_path: Path, refusa
 
 
 def test_a_fresh_checkout_gets_what_the_package_is_made_with_before_it_is_made() -> None:
-    """docs/install.md begins with `make repository`."""
+    """docs/getting-started/install.md begins with `make repository`."""
     lists = ("debian-packages-python.txt", "debian-packages-build.txt")
     for target in ("deb", "repository"):
         steps = subprocess.run(

@@ -1,1 +1,1 @@
-"""Builds images from Dockerfiles, on the runtime and the layers of this node (docs/architecture/images.md)."""
+"""Builds images from Dockerfiles, on the runtime and the layers of this node (docs/internals/images.md)."""

@@ -4,7 +4,7 @@ A write to `cgroup.procs` takes a machine-wide lock: it waits until no process i
 exit, and none may begin one meanwhile. The kernel hands the lock to waiting processes before they get a processor. So
 when a container with a small share of the processors forks at its limit, dozens of its processes hold the lock; the
 next move waits for each of them, and every fork and new thread of the machine waits for the move. Measured on two busy
-cores with 100 such processes: 10 s for one move, 2 s for a fork (docs/architecture/containers.md).
+cores with 100 such processes: 10 s for one move, 2 s for a fork (docs/internals/containers.md).
 
 Since Linux 6.18 the option makes that lock per process, also on all hierarchies of v1, until the next boot. Before 6.18
 it only makes moves quicker and forks slower, so it is left alone.

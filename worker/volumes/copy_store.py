@@ -1,4 +1,4 @@
-"""Copies of volumes on this node, and how a directory changes its role (docs/architecture/volumes.md).
+"""Copies of volumes on this node, and how a directory changes its role (docs/internals/volumes.md).
 
 The copy of NAME is the volume NAME.copy, which no container may mount. Only a copy is ever overwritten: any other
 volume that is in the way gets a new name. Each step is durable, and can be repeated after a crash.

@@ -30,7 +30,7 @@ _MAX_READ = 1 << 16
 
 @click.group(cls=Group, lazy=_LAZY)
 def notify() -> None:
-    """Send notifications of problem to chat, mail or a webhook."""
+    """Send notifications of problems to chat, mail or a webhook."""
 
 
 @click.command(
@@ -52,7 +52,7 @@ def notify() -> None:
 @click.argument("url")
 @talks
 async def add(session: Session, url: str, name: str, on: tuple[str, ...]) -> None:
-    """Report problem to URL, once when it begins and once when it is over. - reads the URL from standard input.
+    """Report each problem to URL when it begins and when it is over. - reads the URL from standard input.
 
     URL has one of the forms of Apprise. It is stored as a secret, and never shown.
     """

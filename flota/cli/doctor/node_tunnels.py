@@ -36,7 +36,7 @@ def _without_tunnels(up: Mapping[str, Node], policy: NodeTunnels.ValueType) -> I
         yield warning(
             "tunnels",
             "plain networks are not encrypted between public addresses",
-            f"{_TURN_ON} optional (see docs/clouds.md); or off, to keep it so",
+            f"{_TURN_ON} optional (see docs/reference/clouds.md); or off, to keep it so",
         )
 
 

@@ -76,7 +76,7 @@ def joining_obstacles(facts: Facts, is_manager: bool, managers: Sequence[str]) -
     if missed and (is_manager or len(missed) == len(managers)):
         yield (
             f"it cannot connect to the manager at {', '.join(missed)}: open that TCP port in the firewall; if the "
-            "address is private to another network, see docs/clouds.md"
+            "address is private to another network, see docs/reference/clouds.md"
         )
 
 

@@ -2,7 +2,7 @@
 swarm and a clock.
 
 Workers come first, then managers, the leader last. New data formats of a release are written only once all managers run
-it (docs/architecture/releases.md), and by then every worker must understand them. A downgrade is possible until ten
+it (docs/internals/releases.md), and by then every worker must understand them. A downgrade is possible until ten
 minutes after the last manager. The leader is last, so that leadership moves only once, to an upgraded manager.
 """
 

@@ -1,4 +1,7 @@
-"""What a mount says about copies of its volume and the lease of its writer (docs/volume-copies.md). Pure; seconds."""
+"""What a mount says about copies of its volume and the lease of its writer. Pure; seconds.
+
+See docs/reference/volume-copies.md.
+"""
 
 from collections.abc import Iterable
 

@@ -1,4 +1,7 @@
-"""Which volumes of a service have one writer, and what that writer does without its data (docs/volumes.md). Pure."""
+"""Which volumes of a service have one writer, and what that writer does without its data. Pure.
+
+See docs/reference/volumes.md.
+"""
 
 from collections.abc import Iterable, Mapping
 

@@ -2,7 +2,7 @@
 
 A node that is DOWN may only be cut off, so its tasks stay wanted until `lost_at`. Then they are set aside: unwanted for
 the managers, while their worker is not told to stop them. What becomes of them when the node returns is decided in
-returned.py. docs/failures.md has the times.
+returned.py. docs/reference/failures.md has the times.
 """
 
 import math

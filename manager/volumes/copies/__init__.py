@@ -1,4 +1,4 @@
-"""Copies of volumes on other nodes (docs/volume-copies.md).
+"""Copies of volumes on other nodes (docs/reference/volume-copies.md).
 
 plan.py and promotion.py decide, rounds.py keeps one group of volumes copied, loop.py runs it all on the leader,
 nodes.py calls the nodes, and service.py answers users.

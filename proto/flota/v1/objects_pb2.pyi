@@ -1633,7 +1633,7 @@ Global___RootRotation: _TypeAlias = RootRotation  # noqa: Y015
 @_typing.final
 class FloatingAddress(_message.Message):
     """Cluster holds what is one per cluster. There is exactly one object of it.
-    FloatingAddress is an address of the cluster, and the node that may hold it (docs/front-door.md).
+    FloatingAddress is an address of the cluster, and the node that may hold it (docs/reference/reverse-proxy.md).
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1892,7 +1892,7 @@ Global___CertificateRetry: _TypeAlias = CertificateRetry  # noqa: Y015
 
 @_typing.final
 class VolumeMove(_message.Message):
-    """VolumeMove takes volumes to another node (docs/architecture/volumes.md). Homes that move together have the same one."""
+    """VolumeMove takes volumes to another node (docs/internals/volumes.md). Homes that move together have the same one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2067,7 +2067,7 @@ Global___VolumeCopy: _TypeAlias = VolumeCopy  # noqa: Y015
 
 @_typing.final
 class VolumeHome(_message.Message):
-    """VolumeHome says which node has the data of a local volume with one writer (docs/volumes.md)."""
+    """VolumeHome says which node has the data of a local volume with one writer (docs/reference/volumes.md)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -539,7 +539,7 @@ Global___ServiceSpec: _TypeAlias = ServiceSpec  # noqa: Y015
 
 @_typing.final
 class BackupPlan(_message.Message):
-    """BackupPlan says how a volume of a service is backed up (docs/backups.md)."""
+    """BackupPlan says how a volume of a service is backed up (docs/reference/backups.md)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -773,7 +773,7 @@ class RaftConfig(_message.Message):
     @_builtins.property
     def read_lease(self) -> _duration_pb2.Duration:
         """The leader answers linearizable reads by itself for so long after a heartbeat that a quorum has answered; at most
-        500 ms. Unset or 0: it asks a quorum each time, and trusts no clock (docs/architecture/raft.md).
+        500 ms. Unset or 0: it asks a quorum each time, and trusts no clock (docs/internals/raft.md).
         """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The pictures of docs/dashboard.md: `make screenshots`. A lab of its own, an update under way, Chromium."""
+"""The pictures of docs/reference/dashboard.md: `make screenshots`. A lab of its own, an update under way, Chromium."""
 
 import base64
 import random

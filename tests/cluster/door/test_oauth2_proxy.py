@@ -1,4 +1,4 @@
-"""A whole login with the real oauth2-proxy, set up as docs/single-sign-on.md says."""
+"""A whole login with the real oauth2-proxy, set up as docs/reference/single-sign-on.md says."""
 
 import json
 import socket

@@ -1,7 +1,7 @@
 """The same labels and requests go to the front door and to a real Traefik, which reads them from Docker's API.
 
-They must agree on who gets in, and where a request leads. docs/traefik.md names the intended differences, in each of
-which flota serves less; the test counts them.
+They must agree on who gets in, and where a request leads. docs/reference/traefik.md lists the intended differences.
+flota is stricter in each of them, and the test counts them.
 """
 
 import http.client
@@ -155,7 +155,7 @@ def fails_tls_options(request: dict[str, str], route: HttpRoute, routes: list[Ht
 def intended(
     route: HttpRoute | None, routes: list[HttpRoute], request: dict[str, str], ours: Answer, theirs: Answer
 ) -> str:
-    """The name of a difference that docs/traefik.md has."""
+    """The name of a difference that docs/reference/traefik.md has."""
     if route is None:
         return ""
     router, url = route.router, request["url"]

@@ -13,7 +13,7 @@ from flota.lab import Lab, machine
 from tests.cluster.gateway.prometheus import PROMETHEUS
 from tests.cluster.waiting import wait_until
 
-# As docs/docker-api.md shows it; the seconds are for tests.
+# As docs/reference/docker-api.md shows it; the seconds are for tests.
 CONFIGURATION = """
 global: {scrape_interval: 1s}
 scrape_configs:

@@ -80,7 +80,7 @@ def test_floods_and_a_bomb_beside_a_service_that_answers(make_lab: Callable[...,
 def test_containers_that_want_all_processors_hold_up_neither_an_answer_nor_a_start(
     make_lab: Callable[..., Lab], program: str
 ) -> None:
-    """The bound that docs/architecture/containers.md names, on the machine where it is hardest: manager and worker."""
+    """The bound that docs/internals/containers.md names, on the machine where it is hardest: manager and worker."""
     lab = make_lab(managers=1, workers=0)
     node, count = lab.nodes["m1"], 4 * (os.cpu_count() or 1)
     numbers = itertools.count()

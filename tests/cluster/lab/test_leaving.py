@@ -29,7 +29,7 @@ from tests.cluster.waiting import wait_until
 MESH = Path(__file__).parents[1] / "mesh"
 # Seconds between two requests.
 PAUSE = "0.05"
-# That a refusal may take on a machine which is busy with other tests. A quiet one has it within one (docs/security.md).
+# Seconds that a revocation may take on a busy test machine. A quiet machine needs one (docs/reference/security.md).
 TIMEOUT = 30.0
 STAYING = ("m1", "m2", "w1")
 

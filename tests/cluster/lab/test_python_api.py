@@ -1,4 +1,4 @@
-"""The examples of docs/python.md run in order against a swarm, and print what the page says."""
+"""The examples of docs/reference/python.md run in order against a swarm, and print what the page says."""
 
 import os
 import re
@@ -10,7 +10,7 @@ import pytest
 
 from flota.lab import Lab
 
-PAGE = Path(__file__).parents[3] / "docs/python.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/python.md"
 
 
 @pytest.mark.xdist_group("lab")

@@ -1,4 +1,4 @@
-"""Silence is not death, with real daemons and containers (docs/failures.md)."""
+"""Silence is not death, with real daemons and containers (docs/reference/failures.md)."""
 
 import sys
 from pathlib import Path

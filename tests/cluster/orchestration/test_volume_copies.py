@@ -1,4 +1,4 @@
-"""Copies, leases and promotions with real daemons and containers (docs/volume-copies.md)."""
+"""Copies, leases and promotions with real daemons and containers (docs/reference/volume-copies.md)."""
 
 import json
 import os

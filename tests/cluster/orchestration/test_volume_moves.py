@@ -1,4 +1,4 @@
-"""Volumes move with their tasks, with real daemons and containers (docs/volumes.md)."""
+"""Volumes move with their tasks, with real daemons and containers (docs/reference/volumes.md)."""
 
 import os
 

@@ -1,4 +1,7 @@
-"""States of volumes that real containers write to, and the watchdogs of those containers (docs/volume-copies.md)."""
+"""States of volumes that real containers write to, and the watchdogs of those containers.
+
+See docs/reference/volume-copies.md.
+"""
 
 import asyncio
 import mmap

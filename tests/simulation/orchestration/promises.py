@@ -1,4 +1,4 @@
-"""What users are promised about unreachable nodes (docs/failures.md), judged by what the machines do.
+"""What users are promised about unreachable nodes (docs/reference/failures.md), judged by what the machines do.
 
 1. A healthy program is stopped only because a user asked for it, or because another one serves in its place.
 2. On one machine a successor starts only after its predecessor has ended.

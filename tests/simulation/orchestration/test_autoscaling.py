@@ -1,4 +1,4 @@
-"""Replicas that follow the load (docs/autoscaling.md): stories with the real controller, and days of load."""
+"""Replicas that follow the load (docs/reference/autoscaling.md): stories with the real controller, and days of load."""
 
 import asyncio
 import copy

@@ -1,4 +1,7 @@
-"""No way leads a version past its release command or canary; and scaling is no part of a version (docs/releases.md)."""
+"""No way leads a version past its release command or canary; and scaling is no part of a version.
+
+See docs/reference/releases.md.
+"""
 
 import asyncio
 import copy

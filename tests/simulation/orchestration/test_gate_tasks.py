@@ -1,4 +1,4 @@
-"""What the tasks of a release command and of a canary have, and who can reach them (docs/releases.md)."""
+"""What the tasks of a release command and of a canary have, and who can reach them (docs/reference/releases.md)."""
 
 import asyncio
 

@@ -1,4 +1,7 @@
-"""Homes of volumes (docs/volumes.md), judged by what the machines do: never two writers, never an older copy."""
+"""Homes of volumes, judged by what the machines do: never two writers, never an older copy.
+
+See docs/reference/volumes.md.
+"""
 
 import asyncio
 import math

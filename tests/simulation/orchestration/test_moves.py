@@ -1,4 +1,4 @@
-"""Moves of volumes (docs/architecture/volumes.md): the real controller, over disks that know whose writes they have."""
+"""Moves of volumes (docs/internals/volumes.md): the real controller, over disks that know whose writes they have."""
 
 import asyncio
 from collections import defaultdict

@@ -1,4 +1,7 @@
-"""Release commands and canaries that meet sleep, `service stop`, drains and later changes (docs/releases.md)."""
+"""Release commands and canaries that meet sleep, `service stop`, drains and later changes.
+
+See docs/reference/releases.md.
+"""
 
 import asyncio
 

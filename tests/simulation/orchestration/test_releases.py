@@ -1,4 +1,4 @@
-"""Release commands and canaries (docs/releases.md), with real workers' rules and changing leaders."""
+"""Release commands and canaries (docs/reference/releases.md), with real workers' rules and changing leaders."""
 
 import asyncio
 from itertools import pairwise

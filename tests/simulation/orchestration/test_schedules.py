@@ -1,4 +1,4 @@
-"""Scheduled jobs on virtual time, with the real store, operations and loops (docs/schedules.md)."""
+"""Scheduled jobs on virtual time, with the real store, operations and loops (docs/reference/schedules.md)."""
 
 import asyncio
 from datetime import UTC, date, datetime, time, timedelta

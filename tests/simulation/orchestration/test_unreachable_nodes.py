@@ -1,4 +1,4 @@
-"""Silence is not death: one story for each row of docs/failures.md. The promises of promises.py hold in all of them."""
+"""One scenario for each row of docs/reference/failures.md. Each also checks the guarantees of promises.py."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What users are promised about their data (docs/volume-copies.md), judged by what programs find on their disks.
+"""What users are promised about their data, judged by what programs find on their disks.
 
 Every program adds a row to each of its volumes twice a second.
 
@@ -8,6 +8,8 @@ Every program adds a row to each of its volumes twice a second.
 3. Its volumes are of one moment.
 4. The managers promote no copy while they know of a newer one.
 5. Every row is on some disk in the end, unless a disk was lost.
+
+See docs/reference/volume-copies.md.
 """
 
 import asyncio

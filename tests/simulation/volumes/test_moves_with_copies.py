@@ -199,7 +199,7 @@ async def test_a_global_service_that_reads_the_volume_holds_up_neither_move_nor_
 
 @with_volume("copies=2,every=5s", nodes=2)
 async def test_a_service_is_pointed_at_a_volume_that_has_moved_since_the_swarms_backup(world, service_id):
-    """The steps of docs/backups.md."""
+    """The steps of docs/reference/backups.md."""
     [source], saved = machines(world, service_id), copy.deepcopy(home(world))
     [target] = (one for one in world.machines if one is not source)
     assert not await begin_move(world, "data", target.id)

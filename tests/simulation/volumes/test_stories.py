@@ -1,4 +1,4 @@
-"""What docs/volume-copies.md says about single failures."""
+"""What docs/reference/volume-copies.md says about single failures."""
 
 import asyncio
 

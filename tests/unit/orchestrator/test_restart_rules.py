@@ -1,4 +1,4 @@
-"""The restart supervisor's rules (docs/services.md, "Restarts"), each by its name."""
+"""The restart supervisor's rules (docs/reference/services.md, "Restarts"), each by its name."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The updater's rules (docs/services.md, "Updates"), each by its name."""
+"""The updater's rules (docs/reference/services.md, "Updates"), each by its name."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The scheduler's rules (docs/services.md, "Scheduling"), each by its name."""
+"""The scheduler's rules (docs/reference/services.md, "Scheduling"), each by its name."""
 
 from collections import Counter
 from random import Random

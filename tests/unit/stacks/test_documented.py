@@ -1,7 +1,7 @@
 """No key is dropped in silence: each key that the schema knows does something, is warned of, or is refused.
 
-Shown by taking it out of a file that has it: then something else must come of the file. And docs/compose.md names each
-key of a service, a deploy section and the top-level sections, so that the page is whole.
+The tests remove each key from a file that has it, and expect a different result. They also check that
+docs/reference/compose.md names each key of a service, a deploy section and the top-level sections.
 """
 
 import copy
@@ -23,7 +23,7 @@ from tests.unit.stacks.help import plain, refusal
 from tests.unit.stacks.projects import CASES, FILES, Case
 from tests.unit.stacks.trees import SCHEMA
 
-PAGE = Path(__file__).parents[3] / "docs" / "compose.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/compose.md"
 Place = tuple[str | int, ...]
 
 # Files of one piece, and those that have what the others have not.

@@ -79,6 +79,6 @@ def test_a_host_port_and_start_first() -> None:
 def test_each_rule_is_named_in_the_documentation() -> None:
     from pathlib import Path
 
-    text = (Path(__file__).parents[3] / "docs/compose.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/reference/compose.md").read_text()
     for rule in RULES:
         assert f"`{rule}`" in text

@@ -1,4 +1,4 @@
-"""Brings a directory of another node to the state of one here (docs/architecture/volumes.md).
+"""Brings a directory of another node to the state of one here (docs/internals/volumes.md).
 
     tree ─► differ ─► frames ─► TLS ─► (journal) ─► applier
 

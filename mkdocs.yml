@@ -1,0 +1,106 @@
+# The manual as a website: `make site` builds it in build/site.
+site_name: flota
+site_dir: build/site
+strict: true
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+hooks: [tools/site/hooks.py]
+
+theme:
+  name: material
+  # The default fonts are loaded from Google. The site loads nothing from other hosts.
+  font: false
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: blue grey}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: blue grey}
+  features: [navigation.tabs, navigation.sections, navigation.footer, search.highlight, content.code.copy]
+
+plugins:
+  - search:
+      # Also split at punctuation, so that "lost-after" finds `--lost-after` and `lost_after`.
+      separator: '[\s\-_,:=/()\[\]"`]+|\.(?!\d)'
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      # GitHub's anchors, so that each link works in both places.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+nav:
+  - Home: README.md
+  - Getting started:
+      - getting-started/install.md
+      - getting-started/tutorial.md
+      - getting-started/concepts.md
+      - getting-started/limits.md
+  - Guides:
+      - Deploy:
+          - guides/secrets.md
+      - Data:
+          - guides/databases.md
+      - Operate:
+          - guides/operations.md
+          - guides/migrate.md
+      - Observe:
+          - guides/monitoring.md
+          - guides/troubleshooting.md
+  - Reference:
+      - Command line:
+          - reference/cli.md
+          - reference/commands.md
+          - reference/configuration.md
+          - reference/contexts.md
+      - Workloads:
+          - reference/services.md
+          - reference/compose.md
+          - reference/releases.md
+          - reference/git.md
+          - reference/images.md
+          - reference/autoscaling.md
+          - reference/schedules.md
+      - Traffic:
+          - reference/reverse-proxy.md
+          - reference/certificates.md
+          - reference/traefik.md
+          - reference/single-sign-on.md
+          - reference/networks.md
+          - reference/clouds.md
+      - Data:
+          - reference/volumes.md
+          - reference/volume-copies.md
+          - reference/backups.md
+      - Cluster:
+          - reference/failures.md
+          - reference/addresses.md
+          - reference/security.md
+          - reference/roles.md
+      - Observability:
+          - reference/dashboard.md
+          - reference/dashboard-access.md
+          - reference/logs.md
+          - reference/metrics.md
+          - reference/notifications.md
+      - APIs and tools:
+          - reference/docker-api.md
+          - reference/python.md
+          - reference/lab.md
+  - Internals:
+      - walk.md
+      - rooms.md
+      - internals/raft.md
+      - internals/orchestration.md
+      - internals/dispatcher.md
+      - internals/tasks.md
+      - internals/containers.md
+      - internals/images.md
+      - internals/volumes.md
+      - internals/overlay.md
+      - internals/daemon.md
+      - internals/releases.md
+      - internals/testing.md
+      - internals/benchmarks.md
