@@ -173,7 +173,7 @@ def suspended(storm, node):
     try:
         for process in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if b"keeper_program" in (process / "cmdline").read_bytes():
+                if b"watchdog_program" in (process / "cmdline").read_bytes():
                     continue
                 if process != init and [(process / link).readlink() for link in ("ns/pid", "exe")] == identity:
                     handles.append(os.pidfd_open(int(process.name)))

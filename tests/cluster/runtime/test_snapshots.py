@@ -75,7 +75,7 @@ async def test_a_watchdog_thaws_and_kills_without_the_worker(world, runtime):
     def processes():
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
-                if b"keeper_program" in (line := path.read_bytes()) and os.fsencode(world.run) in line:
+                if b"watchdog_program" in (line := path.read_bytes()) and os.fsencode(world.run) in line:
                     yield int(path.parent.name)
 
     [first] = processes()
