@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 import structlog
 
 from flota.base import conditions
+from flota.base.backoff import Backoff
 from flota.base.conditions import Code
 
 T = TypeVar("T")
@@ -73,7 +74,7 @@ def _report_failure(task: asyncio.Task[None]) -> None:
 
 async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
     """Await `run` until it returns or is cancelled. Errors restart it, and repeated ones become a node condition."""
-    pause = _FIRST_PAUSE
+    backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0)
     loop = asyncio.get_running_loop()
     while True:
         began = loop.time()
@@ -81,7 +82,8 @@ async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
             return await run()
         except Exception as error:  # noqa: BLE001 - it is logged, and begins again
             if loop.time() - began > _STABLE:
-                pause = _FIRST_PAUSE
+                backoff.reset()
+            pause = backoff.next_delay()
             _log.error(
                 "a background task failed, restarting it",
                 part=name,
@@ -91,7 +93,6 @@ async def lasting(run: Callable[[], Awaitable[None]], name: str) -> None:
             )
             conditions.report(Code.COMPONENT_FAILING, name, reason(error), ttl=_RECOVERED_AFTER)
         await asyncio.sleep(pause)
-        pause = min(pause * 2, _MAX_PAUSE)
 
 
 async def to_the_end(work: Awaitable[T]) -> T:

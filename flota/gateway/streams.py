@@ -20,6 +20,7 @@ import grpc.aio
 import structlog
 from aiohttp import web
 
+from flota.base.backoff import Backoff
 from flota.gateway.failures import failure_of
 from flota.gateway.http import Call
 from flota.rpc.errors import FlotaError
@@ -187,13 +188,12 @@ async def _taken(transport: asyncio.Transport) -> None:
     wire = transport.get_extra_info("socket")
     if wire is None or wire.family != socket.AF_UNIX:
         return
-    until, pause, unread = time.monotonic() + _HEAD_LIMIT, 0.0002, array.array("i", [0])
+    until, backoff, unread = time.monotonic() + _HEAD_LIMIT, Backoff(0.0002, 0.01, jitter=0), array.array("i", [0])
     while time.monotonic() < until and not transport.is_closing():
         fcntl.ioctl(wire.fileno(), termios.TIOCOUTQ, unread)
         if transport.get_write_buffer_size() == 0 and unread[0] == 0:
             return
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, 0.01)
+        await asyncio.sleep(backoff.next_delay())
 
 
 class _Bytes(asyncio.Protocol):

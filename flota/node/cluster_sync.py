@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from flota.base.background import TaskGroup
+from flota.base.backoff import Backoff
 from flota.manager.ca.certificates import BACKDATE
 from flota.manager.ca.join import renew_certificate
 from flota.manager.ca.service import wants_new_certificate
@@ -134,17 +135,16 @@ class ClusterSync:
             _log.info("this node trusts a new root certificate")
 
     async def _renew(self) -> None:
-        retry = _FIRST_RETRY
+        backoff = Backoff(_FIRST_RETRY, _MAX_RETRY, jitter=0.5, rng=self._random)
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._seconds_left()):
                     await self._changed.wait()
             self._changed.clear()
             if await self._renew_if_due():
-                retry = _FIRST_RETRY
+                backoff.reset()
                 continue
-            await asyncio.sleep(retry * self._random.uniform(0.5, 1.0))
-            retry = min(retry * 2, _MAX_RETRY)
+            await asyncio.sleep(backoff.next_delay())
             self._changed.set()
 
     async def _renew_if_due(self) -> bool:

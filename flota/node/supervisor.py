@@ -15,6 +15,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from flota.base.background import to_the_end
+from flota.base.backoff import Backoff
 from flota.node.process import ChildFailed, ChildProcess, Launch, execute, write_pid_file
 from flota.rpc.channels import local_channel
 from flota.rpc.errors import Unavailable
@@ -153,7 +154,7 @@ class Child:
         return json_format.MessageToJson(self._configuration(), indent=None).encode()
 
     async def _supervise(self, first: asyncio.Future[None] | None) -> None:
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0)
         loop = asyncio.get_running_loop()
         while True:
             began = loop.time()
@@ -181,12 +182,12 @@ class Child:
                 if first is not None and not first.done():
                     first.set_exception(ChildFailed(self.error))
             if loop.time() - began > _STABLE:
-                pause = _FIRST_PAUSE
+                backoff.reset()
+            pause = backoff.next_delay()
             _log.warning("a child process is not running", child=self.name, reason=self.error, again_in=pause)
             async with self._changed:
                 self._changed.notify_all()
             await asyncio.sleep(pause)
-            pause = min(pause * 2, _MAX_PAUSE)
 
     async def _open_channel(self) -> None:
         self.error = ""

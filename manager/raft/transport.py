@@ -20,6 +20,7 @@ import grpc
 import grpc.aio
 
 from flota.base.background import TaskGroup
+from flota.base.backoff import Backoff
 from flota.manager.raft.transport_service import Receiver, TransportServicer
 from flota.rpc.errors import FailedPrecondition, Unavailable, error_from
 from flota.v1.features import LEVEL
@@ -39,8 +40,8 @@ ChannelFor = Callable[[str], grpc.aio.Channel]
 _BATCH_MESSAGES = 512
 _BATCH_BYTES = 8 << 20
 _QUEUE_BYTES = 64 << 20
-_FIRST_PAUSE = 0.05
-_MAX_PAUSE = 1.0
+_FIRST_PAUSE = 0.075
+_MAX_PAUSE = 1.5
 # Seconds between two keepalives on an idle stream, at most.
 _KEEPALIVE = 0.2
 _CONNECT = 2.0
@@ -80,14 +81,15 @@ class _Peer:
             self._news.set_result(None)
 
     async def run(self) -> None:
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=2 / 3, rng=self._random)
         while True:
             with contextlib.suppress(grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError):
                 async with self._channel_for(self.member.address) as channel:
                     call = RaftTransportStub(channel).Stream()
                     async with asyncio.timeout(_CONNECT):
                         await call.wait_for_connection()
-                    self.connected, pause = True, _FIRST_PAUSE
+                    self.connected = True
+                    backoff.reset()
                     self._own.connected()
                     try:
                         await self._converse(call)
@@ -96,8 +98,7 @@ class _Peer:
                         self._queue.clear()
                         self._queued_bytes = 0
             self._own.raft.report_unreachable(self.member.raft_id)
-            await asyncio.sleep(pause * self._random.uniform(0.5, 1.5))
-            pause = min(pause * 2, _MAX_PAUSE)
+            await asyncio.sleep(backoff.next_delay())
 
     async def _converse(self, call: Any) -> None:
         writing = asyncio.create_task(self._write(call))

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from flota.base.background import TaskGroup, cancel
+from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
 from flota.rpc.auth.callers import Caller, set_caller
 from flota.rpc.contract import methods
@@ -54,20 +55,19 @@ class ReverseCalls:
         Once `retired`, until they call over another channel and the calls that came over this one are answered.
         """
         stub = NodeCallsStub(channel)
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
         async with TaskGroup() as answers:
             while not retired.is_set():
                 try:
                     async for call in stub.ListenCalls(ListenCallsRequest()):
-                        pause = _FIRST_PAUSE
+                        backoff.reset()
                         answers.create_task(self._answer(call, stub), name=f"call {call.method}")
                 except grpc.aio.AioRpcError as error:
                     # A running call continues as long as its own stream.
                     _log.debug("waiting for calls failed, retrying", reason=str(error))
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(pause):
+                    async with asyncio.timeout(backoff.next_delay()):
                         await retired.wait()
-                pause = min(2 * pause, _MAX_PAUSE)
 
     async def _answer(self, call: NodeCall, stub: "NodeCallsAsyncStub") -> None:
         stream: Any = stub.Answer()

@@ -21,6 +21,7 @@ import grpc.aio
 import structlog
 
 from flota.base.background import cancel
+from flota.base.backoff import Backoff
 from flota.v1.logs_pb2 import (
     ListenSubscriptionsRequest,
     PublishLogsMessage,
@@ -78,19 +79,18 @@ class LogPublisher:
         need.
         """
         stub = LogBrokerStub(channel)
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
         while not retired.is_set():
             try:
                 async with _Serving() as serving:
                     async for message in stub.ListenSubscriptions(ListenSubscriptionsRequest()):
-                        pause = _FIRST_PAUSE
+                        backoff.reset()
                         self._take(message, stub, serving)
             except grpc.aio.AioRpcError as error:
                 _log.debug("waiting for log subscriptions failed, retrying", reason=str(error))
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(backoff.next_delay()):
                     await retired.wait()
-            pause = min(2 * pause, _MAX_PAUSE)
 
     def _take(self, message: SubscriptionMessage, stub: "LogBrokerAsyncStub", serving: "_Serving") -> None:
         self._close(message.id)

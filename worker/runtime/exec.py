@@ -29,6 +29,7 @@ from pathlib import Path
 
 from flota.base import programs
 from flota.base.background import cancel, to_the_end
+from flota.base.backoff import Backoff
 from flota.base.pipe import Pipe
 from flota.worker.runtime import process_tree, processes
 from flota.worker.runtime.container import ContainerError
@@ -114,14 +115,13 @@ class Command:
 
     async def started(self, files: Files) -> None:
         """Wait until the runtime has started the command. Raises CannotRun, ContainerError."""
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _LAST_PAUSE, jitter=0)
         try:
             async with asyncio.timeout(_START_LIMIT):
                 while not self.has_ended and not self.pid:
                     self.pid = files.pid()
                     if not self.pid:
-                        await asyncio.wait((self._reaped,), timeout=pause)
-                        pause = min(2 * pause, _LAST_PAUSE)
+                        await asyncio.wait((self._reaped,), timeout=backoff.next_delay())
         except TimeoutError:
             raise ContainerError(f"the command was not begun within {_START_LIMIT:g} s") from None
         if not self.pid:

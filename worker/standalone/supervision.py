@@ -19,6 +19,7 @@ import structlog
 from google.protobuf.duration_pb2 import Duration
 
 from flota.base.background import cancel
+from flota.base.backoff import Backoff
 from flota.base.notifier import Notifier
 from flota.rpc.errors import FailedPrecondition, FlotaError, Unavailable
 from flota.v1.containers_pb2 import PlainContainer
@@ -177,7 +178,7 @@ class SupervisedContainer:
 
     async def _supervise(self, controller: Controller | None, started: "asyncio.Future[None] | None") -> None:
         """Run it again and again, as the restart policy says."""
-        pause = _FIRST_PAUSE
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0)
         try:
             while True:
                 since = time.monotonic()
@@ -185,15 +186,15 @@ class SupervisedContainer:
                 if started is not None and started.exception() is not None:
                     break
                 controller = started = None
-                pause = _FIRST_PAUSE if time.monotonic() - since > _LASTING else pause
+                if time.monotonic() - since > _LASTING:
+                    backoff.reset()
                 if not self._may_restart():
                     break
                 try:
-                    async with asyncio.timeout(pause):
+                    async with asyncio.timeout(backoff.next_delay()):
                         await self._stop_requested.wait()
                     break
                 except TimeoutError:
-                    pause = min(2 * pause, _MAX_PAUSE)
                     self.record.restarts += 1
         except FailedPrecondition as error:
             if started is not None and not started.done():

@@ -16,6 +16,7 @@ from typing import Any
 import structlog
 
 from flota.base.background import cancel
+from flota.base.backoff import Backoff
 from flota.overlay import NotAttached, OverlayError
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, FlotaError, InvalidArgument, NotFound
 from flota.v1.containers_pb2 import PlainContainer
@@ -80,10 +81,9 @@ class Wiring:
 
     async def settle(self) -> None:
         """Have a run's namespace on just the networks of the record. Runs until that is so, or it is cancelled."""
-        pause = _FIRST_PAUSE
-        while not await self._settled():
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE)
+        backoff = Backoff(_FIRST_PAUSE, _MAX_PAUSE)
+        while not await self._settled():  # noqa: ASYNC110 - a retry, not a wait for an event
+            await asyncio.sleep(backoff.next_delay())
 
     async def leave(self) -> None:
         """The worker stops: what is under way is the next one's to settle."""

@@ -5,11 +5,11 @@ proves it. If the digest is wrong and the blob was put together from several res
 """
 
 import asyncio
-import random
 import re
 import time
 from collections.abc import Callable
 
+from flota.base.backoff import Backoff
 from flota.worker.images.errors import BadImage, RateLimited, RegistryUnreachable
 from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.partial_blobs import Part
@@ -35,6 +35,13 @@ _RANGE = re.compile(r"bytes (\d+)-\d+/(?:\d+|\*)")
 
 # Progress callback: gets the bytes received, and a line for users or "".
 Note = Callable[[int, str], None]
+
+
+def retry_delay(earlier_failures: int) -> float:
+    """Return the seconds to wait before a blob's transfer is attempted again."""
+    backoff = Backoff(FIRST_WAIT, _MAX_WAIT, jitter=0.5)
+    backoff.failures = earlier_failures
+    return backoff.next_delay()
 
 
 async def fetch(transport: Transport, digest: str, size: int, part: Part, note: Note) -> None:
@@ -74,7 +81,7 @@ async def fetch(transport: Transport, digest: str, size: int, part: Part, note: 
             if isinstance(error, RateLimited) and wait > MAX_RETRY_AFTER:
                 raise
             wait = min(wait, MAX_PAUSE)
-            wait = max(wait, min(FIRST_WAIT * 2 ** (failed - 1), _MAX_WAIT) * random.uniform(0.5, 1.0))
+            wait = max(wait, retry_delay(failed - 1))
             note(part.size, f"Retrying at {part.size / 1e6:.1f} MB in {wait:.1f} s")
             await asyncio.sleep(wait)
 

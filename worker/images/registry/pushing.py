@@ -8,7 +8,6 @@ most common one, forgot an upload whose connection broke (2.8.2, a PATCH that wa
 
 import asyncio
 import itertools
-import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import BinaryIO
@@ -21,7 +20,6 @@ from flota.worker.images.registry.failures import TemporaryFailure
 from flota.worker.images.registry.transport import Transport
 
 _PIECE = 256 << 10
-_MAX_WAIT = 10.0
 # Statuses for "not found", or for "not supported".
 _NOT_TOLD = (400, 403, 404, 405)
 _BYTES = "application/octet-stream"
@@ -81,7 +79,7 @@ class Destination:
                 if failed >= fetching.ATTEMPTS or unreachable:
                     raise
                 wait = min(error.wait, fetching.MAX_PAUSE) if isinstance(error, TemporaryFailure) else 0.0
-                pause = min(fetching.FIRST_WAIT * 2**failed, _MAX_WAIT) * random.uniform(0.5, 1.0)
+                pause = fetching.retry_delay(failed)
                 note(0, f"Retrying in {max(wait, pause):.1f} s")
                 await asyncio.sleep(max(wait, pause))
 

@@ -4,13 +4,13 @@ While it is unreachable nothing is read: one batch waits in memory, the rest in 
 """
 
 import asyncio
-import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from typing import Protocol
 
 import structlog
 
+from flota.base.backoff import Backoff
 from flota.v1 import log_drivers
 from flota.worker import metrics
 from flota.worker.logs.shipping.fluentd import Fluentd
@@ -163,7 +163,7 @@ class Destination:
 
     async def _bring(self, parts: list[tuple[Order, list[Line]]]) -> bool:
         """Until the collector has them; False if it has not, and this is to end."""
-        pause, since = _FIRST_PAUSE, 0
+        backoff, since = Backoff(_FIRST_PAUSE, _MAX_PAUSE, jitter=0.5), 0
         driver = self._order.driver
         while True:
             try:
@@ -181,8 +181,7 @@ class Destination:
                     self._collector.close()
                 if self._stopping.is_set():
                     return False
-                await self._pause(pause * random.uniform(0.5, 1))
-                pause = min(2 * pause, _MAX_PAUSE)
+                await self._pause(backoff.next_delay())
                 continue
             break
         if since:

@@ -15,6 +15,7 @@ import termios
 from collections.abc import Sequence
 from typing import Protocol
 
+from flota.base.backoff import Backoff
 from flota.v1.log_drivers import Address
 
 _CONNECT_LIMIT = 10.0
@@ -77,7 +78,7 @@ class Stream:
 
 async def _acknowledged(connection: socket.socket) -> None:
     """Until nothing is on its way any longer. Raises ConnectionResetError."""
-    pause = _SHORTEST
+    backoff = Backoff(_SHORTEST, _LONGEST, jitter=0)
     while True:
         waiting = struct.unpack("i", fcntl.ioctl(connection.fileno(), _SIOCOUTQ, b"\0" * 4))[0]
         if connection.family != socket.AF_UNIX:
@@ -86,8 +87,7 @@ async def _acknowledged(connection: socket.socket) -> None:
                 raise ConnectionResetError("the connection broke")
         if not waiting:
             return
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, _LONGEST)
+        await asyncio.sleep(backoff.next_delay())
 
 
 class Datagrams:
