@@ -9,10 +9,11 @@ What is missing is put back on the kernel thread; published ports by the next ro
 
 import asyncio
 import itertools
-import logging
 import time
 from collections.abc import Callable, Iterable
 from functools import partial
+
+import structlog
 
 from flota.overlay.errors import OverlayError
 from flota.overlay.ingress.loader import Publisher
@@ -21,7 +22,7 @@ from flota.overlay.kernel.threads import KernelThread, NamespaceThreads
 from flota.overlay.vxlan.segments import Segments
 from flota.v1.objects_pb2 import Network
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 # Seconds between two checks without a notification; at least between any two, and as a multiple of the first one's
 # duration.
@@ -74,7 +75,9 @@ class KernelRepair:
         try:
             notices = NetlinkMonitor(self._on_rules, self._wake.set)
         except OSError as error:
-            log.warning("no netlink notifications, changes by other programs are found only every 10 s: %s", error)
+            _log.warning(
+                "no netlink notifications, changes by other programs are found only every 10 s", reason=str(error)
+            )
         try:
             for count in itertools.count():
                 self._wake.clear()
@@ -120,7 +123,7 @@ class KernelRepair:
             self._last_error = ""
         except (OverlayError, OSError) as error:
             if str(error) != self._last_error:
-                log.warning("cannot repair networks' kernel state: %s", error)
+                _log.warning("cannot repair networks' kernel state", reason=str(error))
             self._last_error, self._rules = str(error), True
-        except Exception:
-            log.exception("repair of networks' kernel state failed")
+        except Exception:  # noqa: BLE001 - logged; the next repair tries again
+            _log.exception("repair of networks' kernel state failed")

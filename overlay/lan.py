@@ -5,11 +5,12 @@ itself leads to other nodes, and to the world. Blocking: on the overlay's kernel
 """
 
 import errno
-import logging
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import structlog
 
 from flota.overlay.errors import KernelRefused, NoSuchDevice
 from flota.overlay.kernel import namespaces
@@ -29,7 +30,7 @@ from flota.v1.network_options import (
 )
 from flota.v1.objects_pb2 import Network
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 # The group (`ip link show group 987258`) of devices that flota made: others are left alone.
 _OURS = 0xF107A
@@ -171,4 +172,4 @@ def _remove_ours(name: str) -> None:
                 node.send([link_removal(name)])
     except KernelRefused as error:
         if error.errno != errno.ENODEV:
-            log.warning("the device %s of a VLAN is not removed: %s", name, error)
+            _log.warning("cannot remove a VLAN device", device=name, reason=str(error))

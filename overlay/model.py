@@ -5,9 +5,10 @@ on it.
 """
 
 import ipaddress
-import logging
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
+
+import structlog
 
 from flota.overlay.dns.names import NameTable
 from flota.v1.dispatcher_pb2 import AssignmentChange, NetworkPeer, NetworkService, WanNode
@@ -15,7 +16,7 @@ from flota.v1.node_addresses import is_tunnel_key, node_address
 from flota.v1.objects_pb2 import Network
 from flota.v1.packed_addresses import packed_address
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 _KINDS = ("network", "peer", "service")
 
 
@@ -167,7 +168,7 @@ def _usable(peer: NetworkPeer) -> NetworkPeer:
     keys = [key for key in peer.tunnel_keys if is_tunnel_key(key)]
     if (vtep, len(addresses), len(keys)) == (peer.vtep, len(peer.addresses), len(peer.tunnel_keys)):
         return peer
-    log.warning("network %s, node %s: ignoring a peer with invalid addresses or keys", peer.network_id, peer.node_id)
+    _log.warning("ignoring a peer with invalid addresses or keys", network=peer.network_id, peer=peer.node_id)
     result = NetworkPeer()
     result.CopyFrom(peer)
     result.vtep = vtep

@@ -11,8 +11,9 @@ Never decides the desired state (desired_state.py), nor which tasks are attached
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Iterable, Set
+
+import structlog
 
 from flota.overlay.desired_state import DesiredState
 from flota.overlay.errors import OverlayError
@@ -23,7 +24,7 @@ from flota.overlay.load_balancing.loader import Balancer
 from flota.overlay.vxlan.segments import Segments, Uplinks
 from flota.overlay.wireguard.encryption import Encryption
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 # Seconds after which a refused change is tried again.
 _RETRY = 1.0
@@ -236,7 +237,7 @@ class Reconciler:
         return set()
 
     def _refused(self, what: str, error: Exception) -> None:
-        log.warning("%s: %s", what, error)
+        _log.warning("the kernel refused a network change", what=what, reason=str(error))
         self.on_refusal()
 
     def _end_wait(self) -> None:

@@ -14,7 +14,6 @@ ports: rules for the other nodes' addresses do not match it, and a machine behin
 Blocking, for seconds if firewalld is busy: call it on a thread in the node's namespace that nothing else waits for.
 """
 
-import logging
 import re
 import socket
 import threading
@@ -22,13 +21,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import structlog
+
 from flota.base import blocking_programs
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall.rules import TRANSFER_PORTS, UPLINK_PREFIX, WAN_PREFIX
 from flota.overlay.kernel import libnftables
 from flota.overlay.wireguard.keys import PORTS
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 CHAIN = "FLOTA-FORWARD"
 _INPUT_CHAIN = "FLOTA-INPUT"
@@ -178,7 +179,7 @@ class FirewallExceptions:
             self._refused.discard(command[0])
         elif command[0] not in self._refused:
             self._refused.add(command[0])
-            log.warning("%s may block networks' traffic: %s (see flota doctor)", command[0], error)
+            _log.warning(f"{command[0]} may block networks' traffic (see flota doctor)", reason=str(error))
 
 
 def _listings(*, legacy: bool = False) -> Iterator[tuple[Tables, str]]:

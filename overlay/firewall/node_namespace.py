@@ -7,9 +7,10 @@ starts, Docker, firewalld. `repair` restores what is missing. segment.py manages
 Blocking: belongs on the overlay's kernel thread.
 """
 
-import logging
 from collections.abc import Mapping, Set
 from pathlib import Path
+
+import structlog
 
 from flota.overlay.errors import KernelRefused
 from flota.overlay.firewall import rules as firewall
@@ -20,7 +21,7 @@ from flota.overlay.kernel.links import loopback_rule, loopback_rule_removal
 from flota.overlay.kernel.netlink import Interface, RouteSocket
 from flota.overlay.vxlan.underlay import Underlay
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 
 class NodeNamespace:
@@ -90,7 +91,7 @@ class NodeNamespace:
         self._router.repair_rules()
         if _listed() == self._listing:
             return False
-        log.warning("flota's nftables rules were changed or removed by another program: restoring them")
+        _log.warning("flota's nftables rules were changed or removed by another program: restoring them")
         libnftables.load(firewall.remove_table())
         self._load()
         return True

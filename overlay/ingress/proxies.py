@@ -6,7 +6,6 @@ its own event loop, so that a busy port does not delay the rest of it. These con
 """
 
 import asyncio
-import logging
 import socket
 import threading
 from collections.abc import Coroutine, Iterable
@@ -15,13 +14,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
+import structlog
+
 from flota.base.background import cancel
 from flota.overlay.addresses import task_namespace
 from flota.overlay.ingress.proxy_protocol import Target, header, listener, targets_of
 from flota.overlay.kernel import namespaces
 from flota.v1.objects_pb2 import Task
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 T = TypeVar("T")
 
@@ -113,7 +114,7 @@ class Proxies:
         except OSError as error:
             # The program does not listen (any longer), or one side closed: the client sees the same as without the
             # proxy.
-            log.debug("task %s, port %d: %s", task_id, target.port, error)
+            _log.debug("a proxied connection failed", task=task_id, port=target.port, reason=str(error))
         finally:
             connections.discard(this)
 

@@ -6,13 +6,14 @@ drops these probes, and no other packets.
 """
 
 import asyncio
-import logging
 import os
 import socket
 import struct
 from collections.abc import Collection, Set
 from contextlib import suppress
 from pathlib import Path
+
+import structlog
 
 from flota.overlay.addresses import task_namespace
 from flota.overlay.diagnostics.probes import checksum
@@ -21,7 +22,7 @@ from flota.overlay.firewall.rules import remove_table
 from flota.overlay.kernel import libnftables
 from flota.overlay.kernel.threads import NamespaceThreads
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 # Seconds for an answer.
 TIMEOUT = 0.5
@@ -78,7 +79,7 @@ class Probes:
                     await self._load(task_id, rules)
                     self._muted ^= {task_id}
                 except (OverlayError, OSError) as error:
-                    log.info("task %s: cannot change whether it answers probes: %s", task_id, error)
+                    _log.info("cannot change whether a task answers probes", task=task_id, reason=str(error))
                 if task_id not in attached:
                     self.forget(task_id)
 

@@ -17,13 +17,14 @@ Blocking: everything here runs on the overlay's kernel thread. What the entries 
 """
 
 import errno
-import logging
 import os
 import socket
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
+
+import structlog
 
 from flota.overlay.addresses import (
     network_namespace,
@@ -63,7 +64,7 @@ from flota.overlay.wireguard.keys import SMALLEST_MTU_IPV6
 from flota.v1.network_options import is_local
 from flota.v1.objects_pb2 import Network
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 
 class Segment:
@@ -256,7 +257,7 @@ class Segment:
         if link is not None and link.flags & UP and all(holders.get(near) == link.index for near in nears):
             self._route_to_loopback(node, link.index)
             return
-        log.warning("network %s: interface %s was removed or changed: recreating it", self.network_id, name)
+        _log.warning("recreating an interface that was removed or changed", network=self.network_id, interface=name)
         self._recreate_uplink(number)
 
     def _recreate_uplink(self, number: int) -> None:

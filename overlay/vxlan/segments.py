@@ -7,12 +7,13 @@ start, and the next task often comes soon. The node's own rules exist while any 
 Blocking, and only ever used on the overlay's kernel thread, which keeps it consistent without locks.
 """
 
-import logging
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+
+import structlog
 
 from flota.overlay import attachments, lan
 from flota.overlay.addresses import task_namespace, uplink_index, version_of
@@ -31,7 +32,7 @@ from flota.overlay.wireguard.mesh import Tunnels
 from flota.v1.network_options import is_encrypted
 from flota.v1.objects_pb2 import Network, Task
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 
 class Uplink(NamedTuple):
@@ -299,7 +300,7 @@ class Segments:
             try:
                 reopened[task_id] = attachments.reopen(task_id, self._run_directory, self._underlay)
             except OSError as error:
-                log.warning("task %s: DNS is not restored: %s", task_id, error)
+                _log.warning("cannot restore a task's DNS", task=task_id, reason=str(error))
         return reopened
 
     def stock_up(self) -> bool:

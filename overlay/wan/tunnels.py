@@ -4,11 +4,12 @@ A swarm in one private network has none: no device, no process, no timer.
 """
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+
+import structlog
 
 from flota.overlay.addresses import version_of
 from flota.overlay.errors import OverlayError
@@ -22,7 +23,7 @@ from flota.v1.node_addresses import node_address
 from flota.v1.node_reach import tunnel_address_of
 from flota.v1.objects_pb2 import NodeReach
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 # Seconds between polls while a new peer is about to answer.
 _SOON = 0.25
@@ -119,7 +120,7 @@ class Wan:
                 self._last_error = ""
             except (OverlayError, OSError) as error:
                 if str(error) != self._last_error:
-                    log.warning("tunnels between nodes: %s", error)
+                    _log.warning("cannot update the tunnels between nodes", reason=str(error))
                 self._last_error = str(error)
             pause = _SOON if self._links.is_settling(time.monotonic()) else PROBE_EVERY
             with suppress(TimeoutError):

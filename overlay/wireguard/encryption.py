@@ -4,10 +4,11 @@ keys.py defines the keys, key_rotation.py when they change, mesh.py configures t
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+import structlog
 
 from flota.base.background import cancel, lasting
 from flota.overlay.errors import OverlayError
@@ -21,7 +22,7 @@ from flota.v1.network_options import is_encrypted
 from flota.v1.node_reach import is_private
 from flota.v1.types_pb2 import TunnelKey
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 
 class Encryption:
@@ -145,7 +146,7 @@ class Encryption:
         try:
             await self.program(in_use)
         except (OverlayError, OSError) as error:
-            log.warning("tunnels: %s", error)
+            _log.warning("cannot update the tunnels of encrypted networks", reason=str(error))
             return encrypted
         # Keys that there is no session with yet are looked at again.
         return encrypted if self._awaits_sessions else set()

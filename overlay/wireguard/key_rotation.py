@@ -5,14 +5,15 @@ the keys that its peers have.
 """
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable
+
+import structlog
 
 from flota.overlay.errors import OverlayError
 from flota.overlay.wireguard.keys import LIFE, SETTLE, OwnKeys
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 # Seconds between checks of whether all devices are there.
 _POLL_INTERVAL = 5.0
@@ -58,7 +59,7 @@ class Rotation:
             try:
                 await self._step()
             except (OverlayError, OSError) as error:
-                log.warning("WireGuard: %s", error)
+                _log.warning("cannot rotate the WireGuard key", reason=str(error))
                 await asyncio.sleep(_POLL_INTERVAL)
 
     async def _step(self) -> None:
@@ -70,7 +71,7 @@ class Rotation:
                 await self._change(keys.use() if keys.sending != keys.newest.generation else keys.forget())
             elif not self._logged_wait:
                 self._logged_wait = True
-                log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
+                _log.info("WireGuard: the old key stays until managers and the other nodes have the new one")
             return
         left = keys.newest.made + self._life - time.time()
         if left <= 0 or await self._advanced_within(min(left, _POLL_INTERVAL)):

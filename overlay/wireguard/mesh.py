@@ -14,12 +14,13 @@ Blocking: call it on the overlay's kernel thread. wireguard/keys.py defines keys
 import base64
 import errno
 import hashlib
-import logging
 import os
 import shutil
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+
+import structlog
 
 from flota.overlay.addresses import version_of
 from flota.overlay.errors import EncryptionUnavailable, KernelRefused
@@ -50,7 +51,7 @@ from flota.overlay.wireguard.keys import (
 from flota.overlay.wireguard.programs import KERNEL, PROGRAM, Programs, run, write_secret
 from flota.v1.types_pb2 import TunnelKey
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 
 class Tunnels:
@@ -159,7 +160,7 @@ class Tunnels:
             there = routes.links()
         gone = [key for key in self.keys.keys if self._name(key) not in there]
         for key in gone:
-            log.warning("WireGuard device %s is gone: recreating it", self._name(key))
+            _log.warning("recreating a WireGuard device that is gone", device=self._name(key))
             self._remove_device(self._name(key))
             self._add_device(key, self.implementation())
         if gone:
@@ -286,7 +287,7 @@ class Tunnels:
         except FileNotFoundError:
             pass
         except ValueError as error:
-            log.warning("creating new keys for this node: %s", error)
+            _log.warning("creating new keys for this node", reason=str(error))
         self.keys = OwnKeys.first(time.time())
         self._save()
         return self.keys

@@ -1,6 +1,5 @@
 """Runs wg(8), and wireguard-go where the kernel has no WireGuard. Blocking: call it on the overlay's kernel thread."""
 
-import logging
 import os
 import socket
 import subprocess
@@ -8,11 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import structlog
+
 from flota.base import blocking_programs
 from flota.overlay.errors import KernelRefused
 from flota.overlay.wireguard.wireguard_go import enlarge_buffers, steer
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("overlay")
 
 KERNEL, PROGRAM = "kernel", "wireguard-go"
 _SOCKETS = Path("/var/run/wireguard")
@@ -57,7 +58,7 @@ class Programs:
             if name in self._processes:
                 steer(name)
         except OSError as error:
-            log.warning("WireGuard device %s: no receive packet steering: %s", name, error)
+            _log.warning("a WireGuard device has no receive packet steering", device=name, reason=str(error))
 
     def enlarge_buffers(self) -> None:
         """Give each larger buffers. It opens its sockets when it notices that its device is up: soon."""
@@ -66,7 +67,9 @@ class Programs:
                 enlarge_buffers(process.pid)
             except OSError as error:
                 if not self._has_warned:
-                    log.warning("%s keeps its default buffers and may drop packets under load: %s", PROGRAM, error)
+                    _log.warning(
+                        f"{PROGRAM} keeps its default buffers and may drop packets under load", reason=str(error)
+                    )
                 self._has_warned = True
 
 

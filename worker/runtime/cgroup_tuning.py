@@ -14,11 +14,12 @@ initial cgroup namespace.
 """
 
 import ctypes
-import logging
 import os
 import re
 from collections.abc import Set
 from pathlib import Path
+
+import structlog
 
 _SINCE = (6, 18)
 _OPTION = "favordynmods"
@@ -31,7 +32,7 @@ _SYS_FSOPEN, _SYS_FSCONFIG = 430, 431
 _FSOPEN_CLOEXEC = 1
 _FSCONFIG_SET_FLAG, _FSCONFIG_CMD_CREATE = 0, 6
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("runtime")
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -41,16 +42,15 @@ def free(proc: Path = Path("/proc")) -> bool:
         options = options_of_tree(proc)
         if _OPTION not in options and can(proc):
             _set(options | {_OPTION})
-            log.info(
-                "enabled %s on control groups until the next boot, so that fork does not wait for migrations", _OPTION
+            _log.info(
+                f"enabled {_OPTION} on control groups until the next boot, so that fork does not wait for migrations"
             )
             return True
         return _OPTION in options
     except OSError as error:
-        log.warning(
-            "cannot enable %s on control groups, containers that fork often may slow this machine down: %s",
-            _OPTION,
-            error,
+        _log.warning(
+            f"cannot enable {_OPTION} on control groups, containers that fork often may slow this machine down",
+            reason=str(error),
         )
         return False
 

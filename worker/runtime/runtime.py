@@ -13,7 +13,6 @@ Never decides when a container starts or ends, and knows nothing about images, n
 
 import asyncio
 import json
-import logging
 import os
 import re
 import resource
@@ -27,6 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
+
+import structlog
 
 from flota.base.background import to_the_end
 from flota.base.threads import Threads
@@ -75,7 +76,7 @@ from flota.worker.runtime.watchdogs import Watchdogs
 from flota.worker.runtime.workspace import Workspace
 from flota.worker.volumes.store import Volumes
 
-log = logging.getLogger(__name__)
+_log = structlog.get_logger("runtime")
 T = TypeVar("T")
 
 _INIT = "catatonit"
@@ -183,7 +184,9 @@ class Runtime:
             await self._in_thread(_unmount_and_delete, scratch)
             await filters.compile(self._program, self._machine, scratch)
         except (ContainerError, OSError, TimeoutError) as error:
-            log.warning("the first containers will start later, as their seccomp profile is not compiled: %s", error)
+            _log.warning(
+                "the first containers will start later, as their seccomp profile is not compiled", reason=str(error)
+            )
         finally:
             await self._in_thread(_unmount_and_delete, scratch)
 
@@ -194,7 +197,7 @@ class Runtime:
         try:
             await asyncio.to_thread(apparmor.load)
         except apparmor.NotLoaded as error:
-            log.warning("containers have no AppArmor profile by default: %s", error)
+            _log.warning("containers have no AppArmor profile by default", reason=str(error))
             return found
         return replace(found, apparmor_profile=True)
 
@@ -256,7 +259,7 @@ class Runtime:
                 try:
                     await to_the_end(self._undo(container.id, keep_files=container.again))
                 except ContainerError:
-                    log.exception("cannot clean up after container %s, which was not created", container.id)
+                    _log.exception("cannot clean up after a container that was not created", container=container.id)
                 if isinstance(error, OSError):
                     raise ContainerError(f"the container could not be created: {error}") from None
                 raise
@@ -500,7 +503,7 @@ class Runtime:
                 try:
                     await self.remove(container_id, keep_files=container_id in again)
                 except ContainerError:
-                    log.exception("cannot clean up after container %s, which was half created", container_id)
+                    _log.exception("cannot clean up after a half-created container", container=container_id)
                 continue
             one = self._containers.get(container_id)
             if one is None:
@@ -523,10 +526,14 @@ class Runtime:
             config = self._paths(container_id).config
             try:
                 for target in await self._in_thread(stale_sockets.replace, pid, config, sockets):
-                    log.info("container %s has the daemon's new socket at %s", container_id, target)
+                    _log.info("mounted the daemon's new socket in a container", container=container_id, at=str(target))
             except OSError as error:
                 if self.runs(container_id):
-                    log.warning("container %s keeps a dead socket until it is restarted: %s", container_id, error)
+                    _log.warning(
+                        "a container keeps a dead socket until it is restarted",
+                        container=container_id,
+                        reason=str(error),
+                    )
 
         for container_id, one in list(self._containers.items()):
             if not one.has_ended:

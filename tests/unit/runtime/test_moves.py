@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from flota.worker.runtime import cgroup_tuning
 
@@ -75,13 +76,12 @@ def test_a_namespace_that_may_not(sets: list[set[str]], proc: Callable[..., Path
     assert sets == []
 
 
-def test_the_kernel_refuses(
-    proc: Callable[..., Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_the_kernel_refuses(proc: Callable[..., Path], monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(options: set[str]) -> None:
         raise PermissionError(1, "Operation not permitted")
 
     place = proc("6.18.1", SYSTEMD)
     monkeypatch.setattr(cgroup_tuning, "_set", refuse)
-    assert not cgroup_tuning.free(place)
-    assert "containers that fork often may slow this machine down" in caplog.text
+    with capture_logs() as logs:
+        assert not cgroup_tuning.free(place)
+    assert "containers that fork often may slow this machine down" in logs[0]["event"]
