@@ -86,7 +86,9 @@ class TaskServicer(tasks_pb2_grpc.TasksServicer):
         stack = AsyncExitStack()
         async with AsyncExitStack() as here:
             try:
-                command = await stack.enter_async_context(self._runtime.command(task.id, _execution(start)))
+                command = await stack.enter_async_context(
+                    self._runtime.commands.interactive(task.id, _execution(start))
+                )
             except CannotRun as error:
                 yield ExecResponse(exit=ExecExit(code=error.code, error=str(error)))
                 return

@@ -8,24 +8,22 @@
 A container outlives the worker that created it: `stop` leaves them running, and `adopt` finds them again. The files are
 authoritative (RUN/tasks/ID, STATE/tasks/ID, see rootfs.py); the state in memory is derived from them.
 
-Never decides when a container starts or ends, and knows nothing about images, networks and health checks.
+Commands in containers are in commands.py, access to their files in roots.py, and their directories in directories.py.
+The runtime never decides when a container starts or stops, and knows nothing about images, networks and health checks.
 """
 
 import asyncio
-import json
 import os
 import re
 import resource
-import secrets
 import shutil
 import signal
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence, Set
-from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
-from weakref import WeakValueDictionary
 
 import structlog
 
@@ -33,7 +31,7 @@ from flota.base.background import to_the_end
 from flota.base.threads import Threads
 from flota.v1.process_pb2 import SubordinateIds
 from flota.v1.tasks_pb2 import TaskStats
-from flota.v1.types_pb2 import Mount, ResourceRequirements
+from flota.v1.types_pb2 import ResourceRequirements
 from flota.worker import private_directories
 from flota.worker.logs.rotation import Rotation, Rule
 from flota.worker.logs.shipping.shipper import Shipper
@@ -46,10 +44,10 @@ from flota.worker.runtime import (
     mounts,
     rootfs,
     stale_sockets,
-    stopped_mounts,
     user_namespace,
 )
 from flota.worker.runtime.cgroups import Cgroups
+from flota.worker.runtime.commands import Commands
 from flota.worker.runtime.container import (
     BadContainer,
     Container,
@@ -61,15 +59,16 @@ from flota.worker.runtime.container import (
     Running,
 )
 from flota.worker.runtime.create import Maker, rotation_of
-from flota.worker.runtime.exec import CannotRun, Command
-from flota.worker.runtime.exec_spec import Execution, process_of
+from flota.worker.runtime.directories import Directories, unmount_and_delete
 from flota.worker.runtime.filters import Filters
+from flota.worker.runtime.known_containers import KnownContainers
 from flota.worker.runtime.machine import RuntimeUnavailable
 from flota.worker.runtime.monitor import Monitored, Record
 from flota.worker.runtime.oci import Program
 from flota.worker.runtime.pause import Freezer
 from flota.worker.runtime.processes import Completed
-from flota.worker.runtime.rootfs import ContainerPaths, container_paths
+from flota.worker.runtime.rootfs import ContainerPaths
+from flota.worker.runtime.roots import Roots
 from flota.worker.runtime.usage import Gauges
 from flota.worker.runtime.user_namespace import UserNamespace
 from flota.worker.runtime.watchdogs import Watchdogs
@@ -105,20 +104,16 @@ class Runtime:
         """
         self._run = run_directory.absolute()
         self._users = UserNamespace(self._run, state_directory.absolute(), users) if users is not None else None
-        self._bundles = run_directory.absolute() / "tasks"
-        self._states = state_directory.absolute() / "tasks"
-        # Roots of stopped containers, mounted while `root_of` or `image_of` is in use.
+        # Where Roots mounts stopped containers and images.
         self._inspected = run_directory.absolute() / "looked-at"
-        self._skeleton = state_directory.absolute() / "skeleton"
         self._program = Program(run_directory.absolute() / "runtime")
+        self._directories = Directories(self._run, state_directory.absolute(), self._program.state_root)
         self._layers = layers_directory.absolute()
         self._cgroup_parent = cgroup_parent
-        self._containers: dict[str, Monitored] = {}
-        # A lock exists only as long as it is held or waited for.
-        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._containers = KnownContainers()
         self._warming_up: asyncio.Future[None] | None = None
         self._rotation = Rotation()
-        self._shipper = Shipper(state_directory.absolute() / "shipping", self._states)
+        self._shipper = Shipper(state_directory.absolute() / "shipping", self._directories.states)
         self._moves_are_free = False
         self.described_devices = cdi.Reader()
         self.volumes = Volumes(state_directory.absolute() / "volumes")
@@ -135,7 +130,12 @@ class Runtime:
         # Each container takes two descriptors, for which the default limit is often too low.
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        for directory in (self._bundles, self._states, self._inspected, self._program.state_root):
+        for directory in (
+            self._directories.bundles,
+            self._directories.states,
+            self._inspected,
+            self._program.state_root,
+        ):
             private_directories.directory(directory)
         await asyncio.to_thread(self.volumes.restrict_access)
         if self._users is None:
@@ -143,8 +143,8 @@ class Runtime:
         else:
             await asyncio.to_thread(self._users.prepare)
             # The containers' root must be able to traverse this directory to mount what is below, but not to list it.
-            os.chown(self._bundles, -1, self._users.ids.first_group)
-            self._bundles.chmod(0o710)
+            os.chown(self._directories.bundles, -1, self._users.ids.first_group)
+            self._directories.bundles.chmod(0o710)
         self._mounter = mounts.Mounter(self._layers)
         # Some calls wait for a disk, removals use the processors.
         self._threads = Threads("runtime", 4 + (os.cpu_count() or 1))
@@ -152,7 +152,10 @@ class Runtime:
         self._cgroup_thread = Threads("cgroups")
         await self._in_thread(self._cgroups.prepare)
         self.watchdogs = Watchdogs(
-            self._bundles, self._cgroups, self._cgroup_thread, lambda id: self._known(id).pidfd()
+            self._directories.bundles,
+            self._cgroups,
+            self._cgroup_thread,
+            lambda id: self._containers.require(id).pidfd(),
         )
         self._machine = machine.with_swap_known(self._machine)
         self._gauges = Gauges(self._machine)
@@ -170,9 +173,12 @@ class Runtime:
             self.described_devices,
             self._users,
         )
+        shared = self._containers, self._directories, self._program
+        self.commands = Commands(*shared, self._freezer, self._threads, self._machine)
+        self.roots = Roots(*shared, self._mounter, self.volumes, self._threads, self._inspected)
         self._moves_are_free = await self._in_thread(cgroup_tuning.free)
-        await self._in_thread(rootfs.make_skeleton, self._skeleton)
-        await self._in_thread(_unmount_and_delete, self._inspected)
+        await self._in_thread(rootfs.make_skeleton, self._directories.skeleton)
+        await self._in_thread(unmount_and_delete, self._inspected)
         await self._rotation.start()
         await self._shipper.start()
         self._compiling = asyncio.create_task(self._compile(filters))
@@ -181,14 +187,14 @@ class Runtime:
         scratch = self._run / "filter"
         try:
             await filters.forget(self._program, scratch)
-            await self._in_thread(_unmount_and_delete, scratch)
+            await self._in_thread(unmount_and_delete, scratch)
             await filters.compile(self._program, self._machine, scratch)
         except (ContainerError, OSError, TimeoutError) as error:
             _log.warning(
                 "the first containers will start later, as their seccomp profile is not compiled", reason=str(error)
             )
         finally:
-            await self._in_thread(_unmount_and_delete, scratch)
+            await self._in_thread(unmount_and_delete, scratch)
 
     async def _with_profile(self, found: machine.Machine) -> machine.Machine:
         """Load the default AppArmor profile, if the kernel supports AppArmor."""
@@ -229,15 +235,15 @@ class Runtime:
     @property
     def state_directories(self) -> Path:
         """The parent of each container's directory with its log."""
-        return self._states
+        return self._directories.states
 
     def log_file(self, container_id: str) -> Path:
         """The container's log, written by conmon."""
-        return self._paths(container_id).log
+        return self._directories.paths(container_id).log
 
     def anonymous_volumes(self, container_id: str) -> Path:
         """The directory of its anonymous volumes, which stay as long as its log."""
-        return self._paths(container_id).state / "volumes"
+        return self._directories.anonymous_volumes(container_id)
 
     async def create(self, container: Container) -> None:
         """Create a container and everything it needs, up to the moment before its program starts.
@@ -247,14 +253,16 @@ class Runtime:
         if not _ID.fullmatch(container.id):
             raise BadContainer(f"invalid container id {container.id!r}: letters, digits, _ . and -")
         self.volumes.check_existing(container.task.existing_volumes)
-        async with self._locked(container.id):
-            if container.id in self._containers or (not container.again and self._paths(container.id).state.exists()):
+        async with self._containers.locked(container.id):
+            if container.id in self._containers or (
+                not container.again and self._directories.paths(container.id).state.exists()
+            ):
                 raise ContainerError(f"container {container.id} exists already")
             self.warm_up()
             try:
                 if container.order is not None:
                     await self._shipper.begin(container.id, container.order)
-                record = await self._maker.make(container, self._paths(container.id))
+                record = await self._maker.make(container, self._directories.paths(container.id))
             except BaseException as error:
                 try:
                     await to_the_end(self._undo(container.id, keep_files=container.again))
@@ -273,18 +281,17 @@ class Runtime:
     async def launch(self, container_id: str) -> Running:
         """Start a created container's program. Raises ContainerError."""
         await self._freezer.rested(container_id)
-        one = self._known(container_id)
+        one = self._containers.require(container_id)
         await self._program.start(container_id)
         return Running(one.record.pid, container_id)
 
     def runs(self, container_id: str) -> bool:
         """Whether the container exists and has not ended, so that more output may follow."""
-        one = self._containers.get(container_id)
-        return one is not None and not one.has_ended
+        return self._containers.runs(container_id)
 
     async def wait(self, container_id: str) -> Exit:
         """Wait until the container has ended, also one of an earlier worker. Raises ContainerError if it is unknown."""
-        return await asyncio.shield(self._known(container_id).exit)
+        return await asyncio.shield(self._containers.require(container_id).exit)
 
     async def signal(self, container_id: str, number: int) -> None:
         """Send a signal to the container's first process, and resume it if it is paused. No error if it has ended."""
@@ -327,7 +334,7 @@ class Runtime:
             raise BadContainer(str(error)) from None
         if not self.runs(container_id):
             return
-        await self._program.update(container_id, resources, self._paths(container_id).bundle)
+        await self._program.update(container_id, resources, self._directories.paths(container_id).bundle)
         if not wanted.pids_limit:
             try:
                 await self._in_thread(self._cgroups.allow_processes, container_id)
@@ -335,116 +342,16 @@ class Runtime:
                 raise ContainerError(f"the limit of processes could not be lifted: {error}") from None
 
     async def execute(self, container_id: str, argv: Sequence[str], *, limit: float) -> Completed:
-        """Run a command in the container, with its user and environment; waits while the container is paused.
-
-        Raises TimeoutError (the command is killed), ContainerError when the container does not run.
-        """
-        await self._freezer.thawed(container_id)
-        known, paths = self._known(container_id), self._paths(container_id)
-        try:
-            if not known.has_ended:
-                process = json.loads(paths.config.read_text())["process"]
-                process |= {"args": list(argv), "terminal": False}
-                return await self._program.execute(container_id, process, paths.bundle, limit)
-        except FileNotFoundError:
-            # The container was removed meanwhile.
-            pass
-        raise ContainerError(f"container {container_id} does not run")
-
-    @asynccontextmanager
-    async def command(self, container_id: str, wanted: Execution) -> AsyncIterator[Command]:
-        """Run an interactive command in the container. The end of the block closes its input and output, but does not
-        end it.
-
-        Raises BadContainer (invalid options), CannotRun, ContainerError when the container does not run.
-        """
-        await self._freezer.rested(container_id)
-        known, paths = self._known(container_id), self._paths(container_id)
-        if known.has_ended or not self._program.started(container_id):
-            raise ContainerError(f"container {container_id} does not run")
-        if self.is_paused(container_id):
-            raise ContainerError(f"container {container_id} is paused: unpause it first")
-        try:
-            base = json.loads(paths.config.read_text())["process"]
-        except FileNotFoundError:
-            raise ContainerError(f"container {container_id} does not run") from None
-        process = await self._in_thread(process_of, base, wanted, paths.rootfs, self._machine.capabilities)
-        async with AsyncExitStack() as stack:
-            run = self._program.command(container_id, process, paths.bundle, stdin=wanted.stdin, quiet=wanted.quiet)
-            try:
-                command = await stack.enter_async_context(run)
-            except (CannotRun, FileNotFoundError) as error:
-                if known.has_ended or not paths.config.exists():
-                    # The container ended meanwhile, which the runtime reports in various ways.
-                    raise ContainerError(f"container {container_id} does not run (any longer)") from None
-                raise CannotRun(str(error)) from None
-            yield command
-
-    @asynccontextmanager
-    async def root_of(
-        self, container_id: str, layers: Sequence[str], wanted: Sequence[Mount] = ()
-    ) -> AsyncIterator[Path]:
-        """A container's root directory: its own view while it runs, else mounted for as long as the block lasts.
-
-        `layers` are its image's; `wanted` are mounts that are mounted, too, if it does not run. Raises ContainerError.
-        """
-        if self.runs(container_id) and self._program.started(container_id):
-            yield Path(f"/proc/{self._known(container_id).record.pid}/root")
-            return
-        paths = self._paths(container_id)
-        place = self._inspected / container_id
-        target = place / "rootfs"
-        upper, work = paths.state / "upper", paths.state / "work"
-        async with self._locked(container_id):
-            try:
-                for directory in (target, upper, work):
-                    directory.mkdir(parents=True, exist_ok=True)
-                await self._mounter.call(self._mounter.overlay, target, self._skeleton, layers, upper, work, again=True)
-                await stopped_mounts.mount_all(container_id, wanted, target, self.volumes, self._mounter)
-                yield target
-            except OSError as error:
-                raise ContainerError(f"the container's root could not be mounted: {error}") from None
-            finally:
-                await to_the_end(self._in_thread(_unmount_and_delete, place))
-
-    @asynccontextmanager
-    async def files_of(self, container_id: str, layers: Sequence[str]) -> AsyncIterator[Path]:
-        """As `root_of`, but without the mounts of a running container: volumes, /proc and such."""
-        rootfs = self._paths(container_id).rootfs
-        if self.runs(container_id) and rootfs.exists():
-            await self._in_thread(self._name_users, container_id)
-            yield rootfs
-            return
-        async with self.root_of(container_id, layers) as root:
-            yield root
-
-    def _name_users(self, container_id: str) -> None:
-        """Link the container's user namespace beside its root, where worker/chroot.py looks for it."""
-        link = self._paths(container_id).bundle / "ns/user"
-        if not link.is_symlink():
-            link.parent.mkdir(exist_ok=True)
-            link.symlink_to(f"/proc/{self._known(container_id).record.pid}/ns/user")
-
-    @asynccontextmanager
-    async def image_of(self, container_id: str, layers: Sequence[str]) -> AsyncIterator[Path]:
-        """The root file system of a container's image, mounted while the block lasts. Raises ContainerError."""
-        place = self._inspected / f"{container_id}.{secrets.token_hex(4)}"
-        try:
-            place.mkdir(parents=True)
-            await self._mounter.call(self._mounter.lowers, place, self._skeleton, layers)
-            yield place
-        except OSError as error:
-            raise ContainerError(f"the container's image could not be mounted: {error}") from None
-        finally:
-            await to_the_end(self._in_thread(_unmount_and_delete, place))
+        """Run a health check or hook in the container; see Commands.execute."""
+        return await self.commands.execute(container_id, argv, limit=limit)
 
     def upper_directory(self, container_id: str) -> Path:
         """The directory with a container's changes: the upper directory of its overlay."""
-        return self._paths(container_id).state / "upper"
+        return self._directories.paths(container_id).state / "upper"
 
     async def members(self, container_id: str) -> set[int]:
         """The processes of a container, in this machine's numbering. Raises ContainerError."""
-        self._known(container_id)
+        self._containers.require(container_id)
         return await self._in_thread(self._cgroups.members, container_id)
 
     @asynccontextmanager
@@ -452,7 +359,10 @@ class Runtime:
         """For a step of a build; all of it is removed after the block. `skeleton` is its container's lowest layer."""
         try:
             yield Workspace(
-                self._maker, ContainerPaths(self._bundles / container_id, self._states / container_id, skeleton)
+                self._maker,
+                ContainerPaths(
+                    self._directories.bundles / container_id, self._directories.states / container_id, skeleton
+                ),
             )
         finally:
             await self.remove(container_id)
@@ -468,19 +378,19 @@ class Runtime:
 
     def attach_socket(self, container_id: str) -> Path:
         """conmon's socket for input and output of the container's main program."""
-        return self._paths(container_id).bundle / "attach"
+        return self._directories.paths(container_id).bundle / "attach"
 
     def control_fifo(self, container_id: str) -> Path:
         """conmon's fifo for the size of the container's main terminal."""
-        return self._paths(container_id).bundle / "ctl"
+        return self._directories.paths(container_id).bundle / "ctl"
 
     async def edit_hosts(self, container_id: str, change: Callable[[str], str]) -> None:
         """Rewrite /etc/hosts of a running container with `change`. Raises OSError."""
-        await self._in_thread(rootfs.edit_hosts, self._paths(container_id), change)
+        await self._in_thread(rootfs.edit_hosts, self._directories.paths(container_id), change)
 
     async def renew_files(self, container_id: str, files: tuple[PlacedFile, ...]) -> bool:
         """Update secrets and configs of a running container; whether any content changed. Raises OSError."""
-        return await self._in_thread(rootfs.renew_files, self._paths(container_id), files)
+        return await self._in_thread(rootfs.renew_files, self._directories.paths(container_id), files)
 
     async def remove(self, container_id: str, *, keep_log: bool = False, keep_files: bool = False) -> None:
         """Remove a container with all its files, except its log and anonymous volumes, or all that it wrote.
@@ -489,7 +399,7 @@ class Runtime:
 
         Raises ContainerError when something of it cannot be removed; a retry may help.
         """
-        async with self._locked(container_id):
+        async with self._containers.locked(container_id):
             await to_the_end(self._discard(container_id, keep_log=keep_log, keep_files=keep_files))
 
     async def adopt(self, again: Set[str] = frozenset()) -> dict[str, ContainerState]:
@@ -498,7 +408,7 @@ class Runtime:
         Containers in `again` may be started again: their files are kept. Those with only files left are not returned.
         """
         result = {}
-        for container_id, record in (await self._in_thread(self._on_disk, again)).items():
+        for container_id, record in (await self._in_thread(self._directories.scan, again)).items():
             if record is None:
                 try:
                     await self.remove(container_id, keep_files=container_id in again)
@@ -507,7 +417,7 @@ class Runtime:
                 continue
             one = self._containers.get(container_id)
             if one is None:
-                one = self._follow(container_id, record, Rule.read(self._bundles / container_id))
+                one = self._follow(container_id, record, Rule.read(self._directories.bundles / container_id))
             if one.has_ended:
                 result[container_id] = ContainerState(Phase.ENDED, exit=one.exit.result())
             else:
@@ -523,7 +433,7 @@ class Runtime:
         sockets = [self._run / name for name in _DAEMON_SOCKETS]
 
         async def replace_in(container_id: str, pid: int) -> None:
-            config = self._paths(container_id).config
+            config = self._directories.paths(container_id).config
             try:
                 for target in await self._in_thread(stale_sockets.replace, pid, config, sockets):
                     _log.info("mounted the daemon's new socket in a container", container=container_id, at=str(target))
@@ -539,32 +449,13 @@ class Runtime:
             if not one.has_ended:
                 await replace_in(container_id, one.record.pid)
 
-    def _on_disk(self, again: Set[str]) -> dict[str, Record | None]:
-        """Every container with files in any directory; None for those that must be removed."""
-        traces = {name for place in (self._bundles, self._program.state_root) for name in os.listdir(place)}
-        found = {name: Record.read(self._bundles / name) for name in sorted(traces)}
-        for name in sorted(set(os.listdir(self._states)) - traces - again):
-            # The bundle was in memory and is gone after a reboot. The log is still useful.
-            found[name] = Record.lost() if self._paths(name).log.exists() else None
-        for name in found.keys() - again:
-            if found[name] is None and self.anonymous_volumes(name).exists():
-                # Only its task's controller knows whether these may go.
-                found[name] = Record.lost()
-        return found
-
     def _follow(self, container_id: str, record: Record, rule: Rule | None) -> Monitored:
-        paths = self._paths(container_id)
+        paths = self._directories.paths(container_id)
         one = Monitored(record, paths.bundle, lambda: self._cgroups.out_of_memory(container_id))
         self._containers[container_id] = one
         if rule is not None:
             self._rotation.follow(container_id, paths.log, rule)
         self._shipper.follow(container_id, paths.log, one.exit)
-        return one
-
-    def _known(self, container_id: str) -> Monitored:
-        one = self._containers.get(container_id)
-        if one is None:
-            raise ContainerError(f"there is no container {container_id}")
         return one
 
     async def _undo(self, container_id: str, *, keep_files: bool) -> None:
@@ -585,12 +476,12 @@ class Runtime:
         await self.watchdogs.until_gone(container_id)
         await self._rotation.unfollow(container_id)
         if not keep_log and not keep_files:
-            await self._shipper.detach(container_id, self._paths(container_id).log)
+            await self._shipper.detach(container_id, self._directories.paths(container_id).log)
         try:
             # Delete files last, and of them the bundle: after an interruption it shows that the container exists.
             if not keep_files:
                 await self.volumes.release(container_id)
-            await self._in_thread(self._delete, container_id, keep_log, keep_files)
+            await self._in_thread(self._directories.delete, container_id, keep_log, keep_files)
         except OSError as error:
             raise ContainerError(f"container {container_id} could not be removed: {error}") from None
         self._containers.pop(container_id, None)
@@ -604,32 +495,5 @@ class Runtime:
             await self._in_thread(self._cgroups.kill, container_id)
             await asyncio.sleep(_LEAVE_PAUSE)
 
-    def _delete(self, container_id: str, keep_log: bool, keep_files: bool) -> None:
-        paths = self._paths(container_id)
-        mounts.unmount_directories(paths.bundle)
-        volumes = self.anonymous_volumes(container_id)
-        kept = keep_log and (paths.log.exists() or volumes.exists())
-        disk = [one for one in paths.state.iterdir() if one.is_dir() and one != volumes] if kept else [paths.state]
-        if keep_files:
-            disk = []
-        for directory in (self._program.state_root / container_id, *disk, paths.bundle):
-            mounts.delete(directory)
-
-    def _paths(self, container_id: str) -> ContainerPaths:
-        return container_paths(self._bundles, self._states, self._skeleton, container_id)
-
-    @asynccontextmanager
-    async def _locked(self, container_id: str) -> AsyncIterator[None]:
-        """Allow only one creation or removal of a container at a time."""
-        lock = self._locks.setdefault(container_id, asyncio.Lock())
-        async with lock:
-            yield
-
     async def _in_thread(self, function: Callable[..., T], *args: Any) -> T:
         return await self._threads.call(partial(function, *args))
-
-
-def _unmount_and_delete(place: Path) -> None:
-    """Unmount everything below a directory, and delete it."""
-    mounts.unmount_below(place)
-    mounts.delete(place)

@@ -314,7 +314,7 @@ class ContainerCalls(ContainersServicer):
         self, request: messages.ContainerChangesRequest, context: Any
     ) -> messages.ContainerChangesResponse:
         """Raises NotFound, FailedPrecondition."""
-        async with self._root(request.id, self._runtime.image_of) as image:
+        async with self._root(request.id, self._runtime.roots.image_of) as image:
             try:
                 found = await asyncio.to_thread(diff.changes, self._runtime.upper_directory(request.id), image)
             except OSError as error:
@@ -336,7 +336,7 @@ class ContainerCalls(ContainersServicer):
         self, request: messages.ExportContainerRequest, context: Any
     ) -> AsyncIterator[messages.ExportContainerMessage]:
         """Raises NotFound, FailedPrecondition."""
-        async with self._root(request.id, self._runtime.files_of) as root:
+        async with self._root(request.id, self._runtime.roots.files_of) as root:
             self._record("export", request.id)
             async for data in archives.whole(root):
                 yield messages.ExportContainerMessage(data=data)
@@ -386,7 +386,7 @@ class ContainerCalls(ContainersServicer):
 
     def _with_volumes(self, container_id: str) -> Callable[[str, Sequence[str]], AbstractAsyncContextManager[Path]]:
         """For `_root`: also what is mounted in the container while it runs."""
-        return partial(self._runtime.root_of, wanted=self._task(container_id).spec.container.mounts)
+        return partial(self._runtime.roots.root_of, wanted=self._task(container_id).spec.container.mounts)
 
     @asynccontextmanager
     async def _root(

@@ -9,13 +9,14 @@ means that the worker stops: the container runs on, and a controller of the next
 
 A task that crashes while no manager answers is restarted in place (restarting.py), and stays RUNNING for the managers.
 
-Never decides the desired state, and never talks to managers: `observed` is called on every change.
+Health checks are in readiness.py, config updates in config_renewal.py, and the steps that end a task in teardown.py.
+The controller never decides the desired state or talks to managers: `observed` is called on every change.
 """
 
 import asyncio
 import signal
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -23,7 +24,6 @@ from typing import Any
 
 import structlog
 
-from flota.base.background import cancel
 from flota.overlay import BadAddress, OverlayError
 from flota.rpc.errors import DeadlineExceeded, FlotaError, ResourceExhausted, Unavailable
 from flota.specs.volumes.copies import lease_of
@@ -31,13 +31,14 @@ from flota.v1.ids import container_id
 from flota.v1.objects_pb2 import Task
 from flota.v1.process_pb2 import PreparedTask
 from flota.v1.task_states import short_name
-from flota.v1.types_pb2 import ConfigChange, ContainerHealth, HealthConfig, TaskState, TaskStatus
+from flota.v1.types_pb2 import ContainerHealth, TaskState, TaskStatus
 from flota.worker.images.errors import RateLimited
-from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase, signal_number
-from flota.worker.runtime.processes import Completed
+from flota.worker.runtime.container import BadContainer, ContainerError, ContainerState, Exit, Phase
+from flota.worker.tasks.config_renewal import ConfigRenewal
 from flota.worker.tasks.dependencies import TaskDependencies
-from flota.worker.tasks.health import Check, Health, Unhealthy, seconds
-from flota.worker.tasks.preparing import prepare, renew_files
+from flota.worker.tasks.health import Unhealthy
+from flota.worker.tasks.preparing import prepare
+from flota.worker.tasks.readiness import ReadinessMonitor, check_of
 from flota.worker.tasks.restarting import LocalRestarts
 from flota.worker.tasks.state_machine import (
     ASSIGNED,
@@ -56,10 +57,10 @@ from flota.worker.tasks.state_machine import (
     outcome_of,
     resume,
 )
+from flota.worker.tasks.teardown import Teardown
 
 _log = structlog.get_logger("tasks")
 
-_GRACE = 10.0
 # Seconds between retries after a temporary fault, and how many tries there are before the task fails: the managers may
 # then place another one elsewhere.
 _PAUSE = 1.0
@@ -72,11 +73,9 @@ _POLL_INTERVAL = 0.05
 _FAULTS = (ContainerError, OverlayError, FlotaError)
 _PERMANENT = (BadContainer, BadAddress, FlotaError)
 _TRANSIENT = (Unavailable, DeadlineExceeded, ResourceExhausted)
-_SIGNAL = ConfigChange.CONFIG_CHANGE_SIGNAL
 _LOST = "the container is gone: the node lost it, or was started anew"
 _NO_LEASE = "killed: its node could not renew its lease"
 _REMOVE = TaskState.TASK_STATE_REMOVE
-_HEALTHY, _UNHEALTHY = ContainerHealth.STATE_HEALTHY, ContainerHealth.STATE_UNHEALTHY
 
 
 class Controller:
@@ -112,24 +111,16 @@ class Controller:
         )
         # Its program ended under no worker: the managers must not be told that it goes on.
         self.found_ended = found is not None and found.phase == Phase.ENDED and self._launched
-        # Whether a container or network attachment of the task may exist on this node.
-        self._made = found is not None
-        self._is_detached = False
+        self._teardown = Teardown(task.id, parts, has_resources=found is not None)
         # The container ended before its program was started: it must be removed and created again.
         self._needs_recreation = found is not None and found.phase == Phase.ENDED and not self._launched
         there = found is not None and not self._needs_recreation
         self._stage = resume(self.status.state, container=there, started=self._launched)
         self._pid = found.pid if found is not None else 0
-        self._health: Health | None = None
+        self._readiness = ReadinessMonitor(task.id, parts.containers, lambda: self.status, self._observe)
         self._changed = asyncio.Event()
-        # The configs that the container has now.
-        self._configs = list(task.spec.container.configs)
-        self._watching = False
-        self._renewing: asyncio.Task[None] | None = None
+        self._configs = ConfigRenewal(lambda: self.task, parts)
         self._ends = self._has_end()
-        self._skip_grace = False
-        # For users: that the program was killed at the end of its grace period.
-        self._killed = ""
         # How the program ended, while it is not restarted yet.
         self._crash: Outcome | None = None
         self._restarts = LocalRestarts(task, self.status, time.time())
@@ -162,7 +153,7 @@ class Controller:
     @property
     def health(self) -> ContainerHealth | None:
         """Results of its health checks; None without one, and before its program was started. Do not change them."""
-        return self._health.found if self._health is not None else None
+        return self._readiness.health.found if self._readiness.health is not None else None
 
     def assign(self, task: Task) -> None:
         """Take over the task as the managers have it now."""
@@ -170,7 +161,7 @@ class Controller:
         if self._has_end():
             self.end()
         self._changed.set()
-        self._update_configs()
+        self._configs.check()
 
     def remove(self) -> None:
         """The managers have removed the task: end it if it runs, and remove everything of it."""
@@ -186,7 +177,7 @@ class Controller:
 
     async def kill(self) -> None:
         """End the task without its grace period."""
-        self._skip_grace = True
+        self._teardown.skip_grace_period = True
         self.end()
         await self._parts.containers.signal(self.id, signal.SIGKILL)
 
@@ -195,15 +186,15 @@ class Controller:
         if not is_over(self.status.state):
             outcome = await self._run_with_lease()
             with self._parts.endings.one():
-                await self._leave_networks()
+                await self._teardown.leave_networks()
                 self._observe(outcome.state, outcome.message, outcome.error, outcome.exit)
         else:
-            await self._leave_networks()
+            await self._teardown.leave_networks()
         if not self._removed.is_set() and self.task.desired_state != _REMOVE:
-            await self._clean_up(keep=True)
+            await self._teardown.clean_up(keep=True)
             self.cleared.set()
             await self._removed.wait()
-        await self._clean_up(keep=False)
+        await self._teardown.clean_up(keep=False)
         self.cleared.set()
         await self._removed.wait()
 
@@ -240,7 +231,7 @@ class Controller:
         if self._crash is not None:
             return self._crash
         exit = await self._stop()
-        return Outcome(SHUTDOWN, "shutdown", "" if self._parts.again else self._killed, exit)
+        return Outcome(SHUTDOWN, "shutdown", "" if self._parts.again else self._teardown.kill_reason, exit)
 
     async def _restart_without_managers(self, outcome: Outcome) -> Outcome:
         """Restart the program for as long as its policy says so and no manager answers; how it ended at last."""
@@ -250,7 +241,7 @@ class Controller:
             if delay is None:
                 break
             self._crash, due = outcome, now() + delay
-            await self._leave_networks()
+            await self._teardown.leave_networks()
             if await self._parts.managers_take_over(self.id, self.status, 0.0):
                 break
             # Managers that return must not prefer it to a replacement task that works.
@@ -259,12 +250,12 @@ class Controller:
                 break
             _log.warning("no manager answers: restarting a task", task=self.id, reason=outcome.error)
             self._observe(RUNNING, self._restarts.restarted(outcome, time.time()), unready=True)
-            self._is_detached = False
+            self._teardown.is_detached = False
             try:
                 await self._parts.containers.remove(self.id, keep_log=True)
-                self._configs = list(self.task.spec.container.configs)
+                self._configs.mark_current()
                 self.prepared = await prepare(self.task, replace(self._parts, again=True))
-                self._crash, self._health, self.found_ended = None, None, False
+                self._crash, self._readiness.health, self.found_ended = None, None, False
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except (*_FAULTS, OSError) as error:
                 _log.warning("cannot restart a task", task=self.id, reason=str(error))
@@ -321,11 +312,11 @@ class Controller:
         return None
 
     async def _prepare(self) -> None:
-        self._made = True
+        self._teardown.has_resources = True
         if self._needs_recreation:
             await self._parts.containers.remove(self.id)
             self._needs_recreation = False
-        self._configs = list(self.task.spec.container.configs)
+        self._configs.mark_current()
         self.prepared = await prepare(self.task, self._parts)
 
     async def _start(self) -> Outcome | None:
@@ -341,13 +332,12 @@ class Controller:
                 self._pid = (await self._parts.containers.launch(self.id)).pid
             except ContainerError as error:
                 return Outcome(FAILED, "failed", str(error))
-        check = self._check()
+        check = check_of(self.prepared)
         if check is None:
             return None
         self._observe(STARTING, "waiting for the first successful health check")
-        self._health = Health(check, self._execute)
         try:
-            exit = await self._exit_or(self._health.until_healthy())
+            exit = await self._readiness.until_healthy(check)
         except Unhealthy as error:
             if not self._parts.again:
                 raise
@@ -357,97 +347,8 @@ class Controller:
         return outcome_of(exit) if exit is not None else None
 
     async def _watch(self) -> Exit:
-        self._watching = True
-        self._update_configs()
-        try:
-            return await self._watch_health()
-        finally:
-            self._watching = False
-            await cancel(self._renewing)
-
-    def _update_configs(self) -> None:
-        """Start renewing the configs in the running container if the managers have changed them."""
-        if self._watching and self._renewing is None and self._configs_changed():
-            self._renewing = asyncio.create_task(self._renew_configs())
-
-    def _configs_changed(self) -> bool:
-        return list(self.task.spec.container.configs) != self._configs
-
-    async def _renew_configs(self) -> None:
-        try:
-            while self._configs_changed():
-                container = self.task.spec.container
-                try:
-                    if await renew_files(self.task, self._parts) and container.on_config_change == _SIGNAL:
-                        await self._parts.containers.signal(self.id, signal.SIGHUP)
-                    self._configs = list(container.configs)
-                except (ContainerError, OSError) as error:
-                    _log.warning("cannot update a task's configs, retrying", task=self.id, reason=str(error))
-                    await asyncio.sleep(_PAUSE)
-        finally:
-            self._renewing = None
-
-    async def _watch_health(self) -> Exit:
-        check = self._check()
-        is_restarting = self._restarts and self.status.unready and self._health is None
-        if is_restarting and (exit := await self._until_ready_again(check)) is not None:
-            return exit
-        if check is None:
-            return await self._parts.containers.wait(self.id)
-        if self._health is None:
-            # The container was started under an earlier worker.
-            self._health = Health(check, self._execute, _UNHEALTHY if self.status.unready else _HEALTHY)
-        health = self._health
-        assert self.prepared is not None
-        tolerant = self.prepared.healthcheck.action == HealthConfig.ACTION_UNREADY
-        exit = await self._exit_or(self._report_readiness(health) if tolerant else health.until_unhealthy())
-        assert exit is not None
-        return exit
-
-    async def _until_ready_again(self, check: Check | None) -> Exit | None:
-        """After a restart in place: report the task as ready once it is healthy; or how it ended. Raises Unhealthy."""
-        if check is not None:
-            self._health = Health(check, self._execute)
-            if (exit := await self._exit_or(self._health.until_healthy())) is not None:
-                return exit
-        self._observe(RUNNING, self.status.message)
-        return None
-
-    async def _report_readiness(self, health: Health) -> None:
-        """Report when the task becomes unready and ready: it runs on while unhealthy, but gets no traffic. Runs until
-        cancelled."""
-        message = self.status.message
-        if self.status.unready:
-            # Reported by an earlier worker.
-            message = TRANSITIONS[STARTING].message
-            await health.until_healthy_again()
-            self._observe(self.status.state, message)
-        while True:
-            try:
-                await health.until_unhealthy()
-            except Unhealthy as error:
-                self._observe(self.status.state, "running, but not ready", str(error), unready=True)
-            await health.until_healthy_again()
-            self._observe(self.status.state, message)
-
-    def _check(self) -> Check | None:
-        return Check.of(self.prepared.healthcheck) if self.prepared is not None else None
-
-    def _execute(self, command: Sequence[str], limit: float) -> Awaitable[Completed]:
-        return self._parts.containers.execute(self.id, command, limit=limit)
-
-    async def _exit_or(self, checks: Coroutine[Any, Any, None]) -> Exit | None:
-        """How the program ended, or None if `checks` finished first. Raises Unhealthy."""
-        end = asyncio.create_task(self._parts.containers.wait(self.id))
-        checking = asyncio.create_task(checks)
-        try:
-            await asyncio.wait((end, checking), return_when=asyncio.FIRST_COMPLETED)
-            if end.done():
-                return end.result()
-            checking.result()
-            return None
-        finally:
-            await cancel(end, checking)
+        async with self._configs.enabled():
+            return await self._readiness.until_exit(self.prepared, restarted=bool(self._restarts))
 
     # Ending the task.
 
@@ -457,68 +358,7 @@ class Controller:
 
     async def _stop(self) -> Exit | None:
         """Stop the program, if it was started."""
-        if not self._launched:
-            return None
-        with self._parts.endings.one():
-            return await self._end_program()
-
-    async def _end_program(self) -> Exit | None:
-        containers, grace = self._parts.containers, self._grace()
-        if self.task.service_id:
-            # Drain connections: the other tasks of the service take over.
-            await self._parts.networks.close(self.id)
-        try:
-            if grace > 0:
-                await containers.signal(self.id, self._stop_signal())
-                try:
-                    async with asyncio.timeout(grace):
-                        return await containers.wait(self.id)
-                except TimeoutError:
-                    self._killed = f"killed: it had not ended after its stop grace period of {grace:g} s"
-            await containers.signal(self.id, signal.SIGKILL)
-            return await containers.wait(self.id)
-        except ContainerError:
-            # The container does not exist (any longer).
-            return None
-
-    def _grace(self) -> float:
-        container = self.task.spec.container
-        if self._skip_grace:
-            return 0.0
-        return seconds(container.stop_grace_period) if container.HasField("stop_grace_period") else _GRACE
-
-    def _stop_signal(self) -> int:
-        name = self.prepared.stop_signal if self.prepared is not None else self.task.spec.container.stop_signal
-        try:
-            return signal_number(name)
-        except ValueError:
-            # The image has an invalid signal; Docker ignores that, too.
-            return signal.SIGTERM
-
-    async def _leave_networks(self) -> None:
-        if self._made and not self._is_detached:
-            await self._retry_until_done(lambda: self._parts.networks.detach(self.id))
-            self._is_detached = True
-
-    async def _clean_up(self, *, keep: bool) -> None:
-        """Remove the container. With `keep` its log stays, and also its files if it may be started again."""
-        again = keep and self._parts.again
-        if self._made:
-            await self._parts.endings.over()
-            await self._retry_until_done(
-                lambda: self._parts.containers.remove(self.id, keep_log=keep, keep_files=again)
-            )
-        if not again:
-            self._parts.images.release(self.id)
-
-    async def _retry_until_done(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Retry a cleanup until it succeeds."""
-        while True:
-            try:
-                return await work()
-            except (ContainerError, OverlayError, OSError) as error:
-                _log.warning("cannot clean up after a task, retrying", task=self.id, reason=str(error))
-            await asyncio.sleep(_PAUSE)
+        return await self._teardown.stop(self.task, self.prepared) if self._launched else None
 
     # Reporting.
 
@@ -544,7 +384,9 @@ class Controller:
             status.container.container_id = container_id(self.id)
             status.container.pid = 0 if is_over(state) else self._pid
             status.container.unhealthy = unhealthy or unready
-            status.container.healthy = state == RUNNING and self._health is not None and not (unhealthy or unready)
+            status.container.healthy = (
+                state == RUNNING and self._readiness.health is not None and not (unhealthy or unready)
+            )
             self._restarts.describe(status)
             self._keep_start_times(known, status)
         if self.prepared is not None and self.prepared.ports and not is_over(state):

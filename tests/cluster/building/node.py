@@ -161,7 +161,7 @@ class Node:
         layers = (await self.images.find(image)).layers
         if not layers:
             return {}
-        async with self.runtime.image_of("look", layers) as root:
+        async with self.runtime.roots.image_of("look", layers) as root:
             found = {f"/{path.relative_to(root)}": _described(path) for path in _walk(root)}
         changed = {name: said for name, said in found.items() if self._base.get(name) != said}
         is_on_base = "/bin/busybox" in found

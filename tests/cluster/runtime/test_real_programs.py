@@ -30,7 +30,9 @@ async def test_checks_and_commands_get_pipes_that_any_user_may_open(world: World
     line = 'for n in 0 1 2; do [ "$(stat -Lc "%F %a" /proc/$$/fd/$n)" = "fifo 666" ] || exit 1; done'
     assert (await runtime.execute(container.id, ["/bin/sh", "-c", line], limit=30)).code == 0
     for quiet in (False, True):
-        async with runtime.command(container.id, Execution(["/bin/sh", "-c", line], quiet=quiet)) as command:
+        async with runtime.commands.interactive(
+            container.id, Execution(["/bin/sh", "-c", line], quiet=quiet)
+        ) as command:
             assert await command.wait() == 0
 
 
@@ -44,7 +46,9 @@ async def test_a_command_that_is_interrupted_leaves_nothing_to_process_1(world: 
     container = world.container("/bin/sleep", "1000")
     await running(runtime, container)
     line = "(sh -c 'echo started; exec sleep 100' | cat; true); sleep 100; true"
-    async with runtime.command(container.id, Execution(["/bin/sh", "-c", line], terminal=how == "hang up")) as command:
+    async with runtime.commands.interactive(
+        container.id, Execution(["/bin/sh", "-c", line], terminal=how == "hang up")
+    ) as command:
         async with aclosing(command.output()) as output:
             await anext(output)
         if isinstance(how, str):

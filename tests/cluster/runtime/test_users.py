@@ -90,7 +90,7 @@ async def test_root_of_a_container_is_nobody_on_the_node(world: World, runtime: 
     ]  # fmt: skip
     upper = world.state / "tasks" / one.id / "upper"
     assert (owner(upper / "srv/mine"), owner(upper / "made/here")) == ((0, 0), (0, 0))
-    async with runtime.root_of(one.id, one.layers) as root:
+    async with runtime.roots.root_of(one.id, one.layers) as root:
         assert owner(root.parent) == (FIRST, FIRST + 7), "its first process is that user's"
     assert (await runtime.execute(one.id, ["id", "-u"], limit=60)).output.strip() == "0"
 
@@ -104,13 +104,13 @@ async def test_root_of_a_container_is_nobody_on_the_node(world: World, runtime: 
     async def data() -> AsyncIterator[bytes]:
         yield made.getvalue()
 
-    async with runtime.root_of(one.id, one.layers) as root:
+    async with runtime.roots.root_of(one.id, one.layers) as root:
         await archives.write(root, "/srv", data(), keep_kinds=False)
         parts = [part.data async for part in archives.read(root, "/srv/content/file", only_stat=False)]
     assert owner(upper / "srv/given") == (1000, 1000)
     with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as archive:
         assert [(entry.uid, entry.gid) for entry in archive] == [(0, 0)]
-    async with runtime.files_of(one.id, one.layers) as files:
+    async with runtime.roots.files_of(one.id, one.layers) as files:
         whole = b"".join([part async for part in archives.whole(files)])
     with tarfile.open(fileobj=io.BytesIO(whole)) as archive:
         assert archive.getmember("srv/given").uid == 1000

@@ -1,0 +1,96 @@
+"""Waits for a task's program to exit while it runs the task's health checks and reports changes of readiness."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any
+
+from flota.base.background import cancel
+from flota.v1.process_pb2 import PreparedTask
+from flota.v1.types_pb2 import ContainerHealth, HealthConfig, TaskStatus
+from flota.worker.runtime.container import Exit
+from flota.worker.runtime.processes import Completed
+from flota.worker.tasks.dependencies import Containers
+from flota.worker.tasks.health import Check, Health, Unhealthy
+from flota.worker.tasks.state_machine import (
+    RUNNING,
+    STARTING,
+    TRANSITIONS,
+)
+
+
+class ReadinessMonitor:
+    """Monitors one run of a task's program. `status` returns the task's current status, `observe` reports a new one."""
+
+    def __init__(
+        self, task_id: str, containers: Containers, status: Callable[[], TaskStatus], observe: Callable[..., None]
+    ) -> None:
+        self._id = task_id
+        self._containers = containers
+        self._status = status
+        self._observe = observe
+        # None until the first check starts, and for a task without a health check.
+        self.health: Health | None = None
+
+    async def until_healthy(self, check: Check) -> Exit | None:
+        """Wait for the first successful check; return the exit if the program exits first. Raises Unhealthy."""
+        self.health = Health(check, self._execute)
+        return await self._exit_or(self.health.until_healthy())
+
+    async def until_exit(self, prepared: PreparedTask | None, *, restarted: bool) -> Exit:
+        """Wait until the running program exits. Raises Unhealthy, unless the check's action is `unready`.
+
+        A program that was `restarted` in place is first reported as ready once it is healthy.
+        """
+        check = check_of(prepared)
+        if restarted and self._status().unready and self.health is None:
+            if check is not None and (exit := await self.until_healthy(check)) is not None:
+                return exit
+            self._observe(RUNNING, self._status().message)
+        if check is None:
+            return await self._containers.wait(self._id)
+        if self.health is None:
+            # An earlier worker started the container.
+            state = ContainerHealth.STATE_UNHEALTHY if self._status().unready else ContainerHealth.STATE_HEALTHY
+            self.health = Health(check, self._execute, state)
+        assert prepared is not None
+        tolerant = prepared.healthcheck.action == HealthConfig.ACTION_UNREADY
+        exit = await self._exit_or(self._report_readiness(self.health) if tolerant else self.health.until_unhealthy())
+        assert exit is not None
+        return exit
+
+    async def _report_readiness(self, health: Health) -> None:
+        """Report every change of readiness, until cancelled. An unready task keeps running but gets no traffic."""
+        message = self._status().message
+        if self._status().unready:
+            # An earlier worker reported the task as unready.
+            message = TRANSITIONS[STARTING].message
+            await health.until_healthy_again()
+            self._observe(self._status().state, message)
+        while True:
+            try:
+                await health.until_unhealthy()
+            except Unhealthy as error:
+                self._observe(self._status().state, "running, but not ready", str(error), unready=True)
+            await health.until_healthy_again()
+            self._observe(self._status().state, message)
+
+    def _execute(self, command: Sequence[str], limit: float) -> Awaitable[Completed]:
+        return self._containers.execute(self._id, command, limit=limit)
+
+    async def _exit_or(self, checks: Coroutine[Any, Any, None]) -> Exit | None:
+        """Return the program's exit, or None if `checks` finishes first. Raises Unhealthy."""
+        end = asyncio.create_task(self._containers.wait(self._id))
+        checking = asyncio.create_task(checks)
+        try:
+            await asyncio.wait((end, checking), return_when=asyncio.FIRST_COMPLETED)
+            if end.done():
+                return end.result()
+            checking.result()
+            return None
+        finally:
+            await cancel(end, checking)
+
+
+def check_of(prepared: PreparedTask | None) -> Check | None:
+    """Return the task's health check, if it has one."""
+    return Check.of(prepared.healthcheck) if prepared is not None else None

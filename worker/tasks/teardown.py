@@ -1,0 +1,91 @@
+"""Stops a task's program, detaches the task from its networks, and removes its container."""
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from flota.overlay import OverlayError
+from flota.v1.objects_pb2 import Task
+from flota.v1.process_pb2 import PreparedTask
+from flota.worker.runtime.container import ContainerError, Exit, signal_number
+from flota.worker.tasks.dependencies import TaskDependencies
+from flota.worker.tasks.health import seconds
+
+_log = structlog.get_logger("tasks")
+_DEFAULT_GRACE_PERIOD = 10.0
+_RETRY_INTERVAL = 1.0
+
+
+class Teardown:
+    """The steps that end one task. Its controller decides when each of them runs."""
+
+    def __init__(self, task_id: str, parts: TaskDependencies, has_resources: bool) -> None:
+        self._id = task_id
+        self._parts = parts
+        # Whether a container or network attachment of the task may exist on this node.
+        self.has_resources = has_resources
+        self.is_detached = False
+        self.skip_grace_period = False
+        # The task's error if its program was killed at the end of the grace period.
+        self.kill_reason = ""
+
+    async def stop(self, task: Task, prepared: PreparedTask | None) -> Exit | None:
+        """Send the stop signal, then SIGKILL after the grace period. Return None if the container does not exist."""
+        containers, grace = self._parts.containers, self._grace_period(task)
+        with self._parts.endings.one():
+            if task.service_id:
+                # Drain connections: the other tasks of the service take over.
+                await self._parts.networks.close(self._id)
+            try:
+                if grace > 0:
+                    await containers.signal(self._id, _stop_signal(task, prepared))
+                    try:
+                        async with asyncio.timeout(grace):
+                            return await containers.wait(self._id)
+                    except TimeoutError:
+                        self.kill_reason = f"killed: it had not ended after its stop grace period of {grace:g} s"
+                await containers.signal(self._id, signal.SIGKILL)
+                return await containers.wait(self._id)
+            except ContainerError:
+                return None
+
+    async def leave_networks(self) -> None:
+        """Detach the task from its networks, retrying until that succeeds."""
+        if self.has_resources and not self.is_detached:
+            await self._retry(lambda: self._parts.networks.detach(self._id))
+            self.is_detached = True
+
+    async def clean_up(self, *, keep: bool) -> None:
+        """Remove the container. `keep` preserves its log, and also its files if it may be started again."""
+        again = keep and self._parts.again
+        if self.has_resources:
+            await self._parts.endings.over()
+            await self._retry(lambda: self._parts.containers.remove(self._id, keep_log=keep, keep_files=again))
+        if not again:
+            self._parts.images.release(self._id)
+
+    def _grace_period(self, task: Task) -> float:
+        container = task.spec.container
+        if self.skip_grace_period:
+            return 0.0
+        return (
+            seconds(container.stop_grace_period) if container.HasField("stop_grace_period") else _DEFAULT_GRACE_PERIOD
+        )
+
+    async def _retry(self, work: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                return await work()
+            except (ContainerError, OverlayError, OSError) as error:
+                _log.warning("cannot clean up after a task, retrying", task=self._id, reason=str(error))
+            await asyncio.sleep(_RETRY_INTERVAL)
+
+
+def _stop_signal(task: Task, prepared: PreparedTask | None) -> int:
+    try:
+        return signal_number(prepared.stop_signal if prepared is not None else task.spec.container.stop_signal)
+    except ValueError:
+        # Like Docker, ignore an invalid stop signal in the image.
+        return signal.SIGTERM
