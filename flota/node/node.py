@@ -17,6 +17,7 @@ from typing import Any
 
 import structlog
 
+from flota.base.durable_files import sync_directory
 from flota.manager.ca.join import IssuedIdentity
 from flota.manager.ca.own_signature import sign_for_itself
 from flota.manager.raft.encryption import KeyRing
@@ -508,5 +509,5 @@ def _remove_tree(directory: Path) -> None:
         directory.rename(doomed)
     except FileNotFoundError:
         return
-    records.sync_directory(directory.parent)
+    sync_directory(directory.parent)
     shutil.rmtree(doomed)

@@ -6,11 +6,11 @@ does not know, and a node may go back to it: so later ones are in node.later, wi
 During a join the record is called node.joining, until the membership is certain.
 """
 
-import os
 from pathlib import Path
 
 from google.protobuf import json_format
 
+from flota.base.durable_files import sync_directory, write_durably
 from flota.base.stored import Unreadable, existing, json_text, read_json
 from flota.node.paths import CannotStart
 from flota.v1.process_pb2 import NodeRecord
@@ -57,14 +57,7 @@ def _write(path: Path, record: NodeRecord) -> None:
 
 
 def _replace(path: Path, text: bytes) -> None:
-    unfinished = _unfinished(path)
-    descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    unfinished.rename(path)
-    sync_directory(path.parent)
+    write_durably(path, text, temporary=_unfinished(path))
 
 
 def adopt_joining(path: Path) -> NodeRecord | None:
@@ -94,12 +87,3 @@ def remove(path: Path) -> None:
     for one in (path, _joining(path), _later(path), _unfinished(path)):
         one.unlink(missing_ok=True)
     sync_directory(path.parent)
-
-
-def sync_directory(directory: Path) -> None:
-    """What was renamed and removed in it is so also after a loss of power."""
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -20,8 +20,8 @@ from pathlib import Path
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from flota.base.durable_files import write_durably
 from flota.base.stored import Unreadable, existing, json_text, parse_json
-from flota.manager.raft.files import write_durably
 from flota.manager.raft.interface import StorageCorrupt, StorageLocked
 
 _NONCE = 12
@@ -110,7 +110,7 @@ class KeyRing:
             "secrets": [wrap(self.kek, _SECRET_LABEL, secret) for secret in self.identity_secrets],
         }
         path = self._directory / KEYS
-        write_durably(path, json_text(stored, before=existing(path)), mode=0o600)
+        write_durably(path, json_text(stored, before=existing(path)))
 
     def renew(self, kek: bytes | None) -> None:
         """A new key-encryption key, kept off the disk (None: a random one, kept on it), and new keys under it.

@@ -1,18 +1,7 @@
-"""Files that survive a loss of power: atomic replacement and the syncs of directories. Blocking calls."""
+"""Makes reads of a log file return what is on the disk, not what a failed sync left in the page cache."""
 
 import os
 from pathlib import Path
-
-from flota.base.small_files import write_all
-
-
-def sync_directory(path: Path) -> None:
-    """Make names created, renamed or removed in `path` durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def settle(path: Path) -> None:
@@ -30,16 +19,3 @@ def settle(path: Path) -> None:
         raise OSError(error.errno, error.strerror, str(path)) from None
     finally:
         os.close(descriptor)
-
-
-def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Replace `path` by `data` in one step that a crash cannot halve."""
-    draft = path.with_name(path.name + ".tmp")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
-    try:
-        write_all(descriptor, data)
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    draft.replace(path)
-    sync_directory(path.parent)

@@ -20,10 +20,10 @@ from typing import BinaryIO
 
 from cryptography.exceptions import InvalidTag
 
+from flota.base.durable_files import sync_directory
 from flota.base.small_files import write_all
 from flota.base.stored import newer, release
 from flota.manager.raft.encryption import KeyRing
-from flota.manager.raft.files import sync_directory
 from flota.manager.raft.interface import StorageCorrupt
 from flota.v1.raft_pb2 import LogFileHeader
 

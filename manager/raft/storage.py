@@ -19,9 +19,10 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from flota.base.durable_files import sync_directory, write_durably
 from flota.base.stored import Unreadable, existing, json_text, read_json
 from flota.manager.raft.encryption import KeyRing
-from flota.manager.raft.files import settle, sync_directory, write_durably
+from flota.manager.raft.files import settle
 from flota.manager.raft.interface import StorageCorrupt
 from flota.manager.raft.segment import CURE, SegmentEnd, SegmentWriter, key_of, read_segment
 from flota.manager.raft.snapshots import SnapshotDraft, SnapshotFiles

@@ -1,4 +1,4 @@
-"""Atomic, durable writes of small files; and a store of small files named by digest."""
+"""Durable writes of small files on a full disk, and a store of small files named by digest."""
 
 import ctypes
 import hashlib
@@ -6,24 +6,13 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from flota.base.durable_files import sync_directory, write_durably
 from flota.worker.images.errors import FULL
 
 # Bytes by which a file can still grow on a full disk.
 _SLACK = 64 << 10
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-def write_durably(path: Path, data: bytes) -> None:
-    """Replace the file atomically, readable by root only; a crash leaves the old or the new one. Raises OSError."""
-    temporary = path.with_name(f"{path.name}.new")
-    temporary.unlink(missing_ok=True)
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.rename(path)
-    _sync_parent(path)
 
 
 def write_with_reserve(path: Path, text: bytes) -> None:
@@ -43,7 +32,7 @@ def write_with_reserve(path: Path, text: bytes) -> None:
             os.fsync(file.fileno())
         if _libc.renameat2(_AT_FDCWD, os.fsencode(spare), _AT_FDCWD, os.fsencode(path), _RENAME_EXCHANGE) != 0:
             spare.rename(path)
-        _sync_parent(path)
+        sync_directory(path.parent)
     else:
         reserve(path)
 
@@ -58,14 +47,6 @@ def reserve(path: Path) -> None:
 
 def _spare(path: Path) -> Path:
     return path.with_name(f"{path.name}.spare")
-
-
-def _sync_parent(path: Path) -> None:
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 class Blobs:

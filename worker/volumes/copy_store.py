@@ -16,11 +16,11 @@ from pathlib import Path
 import structlog
 
 from flota.base.background import to_the_end
+from flota.base.durable_files import write_durably
 from flota.rpc.auth.identity import Identity
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.volume_moves import MOVE_SERIALS
 from flota.v1.volume_transfers_pb2 import AdoptCopyRequest, ReceiveVolumeRequest, RetireVolumeRequest
-from flota.worker.images.files import write_durably
 from flota.worker.runtime import mounts
 from flota.worker.volumes.store import BrokenVolume, Volume, VolumeInUse, VolumeNotFound, Volumes, check_name
 from flota.worker.volumes.transfer import fallback, journal, sessions

@@ -23,13 +23,13 @@ from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
+from flota.base.durable_files import write_durably
 from flota.base.stored import Unreadable, json_text, read_json, to_dataclass
 from flota.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from flota.specs.rules.mounts import fault_of_options
 from flota.v1.types_pb2 import Driver, Mount
 from flota.v1.volume_labels import ANONYMOUS
 from flota.worker import private_directories
-from flota.worker.images.files import write_durably
 from flota.worker.runtime import mounts, processes, shares
 from flota.worker.runtime.container import BadContainer, ContainerError
 from flota.worker.runtime.user_namespace import UserNamespace

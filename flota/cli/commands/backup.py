@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
+from flota.base.durable_files import sync_directory
 from flota.cli.arguments.options import result_format_option
 from flota.cli.failures import BadFlag, CommandFailed
 from flota.cli.groups import Command, Group, Lazy
@@ -82,7 +83,7 @@ def replacing(file: Path) -> Iterator[BinaryIO]:
             os.fsync(output.fileno())
         made = _read(draft)
         draft.replace(file)
-        _sync(file.parent)
+        sync_directory(file.parent)
     except OSError as error:
         raise CommandFailed(f"cannot write the backup {file}: {error.strerror}") from None
     finally:
@@ -205,14 +206,6 @@ def _asked() -> str:
     if not sys.stdin.isatty():
         return sys.stdin.readline().removeprefix("\ufeff").strip()
     return str(click.prompt("Please enter the unlock key the swarm had then", hide_input=True, err=True)).strip()
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 async def _parts(options: RestoreRequest.Options, file: Path) -> AsyncIterator[RestoreRequest]:

@@ -11,6 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from flota.base.durable_files import sync_directory
 from flota.rpc.auth import x509_facts
 from flota.v1.types_pb2 import NodeRole
 
@@ -85,7 +86,7 @@ class Identity:
                 os.fsync(file.fileno())
         # From here on there is no way back.
         unfinished.rename(_waiting(directory, _CERTIFICATE))
-        _sync(directory)
+        sync_directory(directory)
         _replace(directory)
 
     @staticmethod
@@ -105,15 +106,7 @@ def _replace(directory: Path) -> None:
     for name in _FILES:
         if _waiting(directory, name).exists():
             _waiting(directory, name).rename(directory / name)
-    _sync(directory)
-
-
-def _sync(directory: Path) -> None:
-    folder = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(folder)
-    finally:
-        os.close(folder)
+    sync_directory(directory)
 
 
 class Shown(NamedTuple):

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from flota.base.background import to_the_end
+from flota.base.durable_files import write_durably
 from flota.v1.backups_pb2 import BackUpResponse
 from flota.v1.specs_pb2 import BackupPlan
-from flota.worker.images.files import write_durably
 from flota.worker.runtime.container import ContainerError
 from flota.worker.runtime.runtime import Runtime
 

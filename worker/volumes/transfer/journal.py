@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 
+from flota.base.durable_files import sync_directory, write_durably
 from flota.base.stored import json_text, read_json
-from flota.worker.images.files import write_durably
-from flota.worker.volumes.transfer import frames, tree
+from flota.worker.volumes.transfer import frames
 from flota.worker.volumes.transfer.applier import Applier
 from flota.worker.volumes.transfer.frames import Change
 from flota.worker.volumes.transfer.index import Index
@@ -58,7 +58,7 @@ def stage(directory: Path, epoch: int, changes: Iterable[Change], held: bool = F
         unfinished.rename(directory / (f"held-{change.number}" if held else JOURNAL))
     finally:
         unfinished.unlink(missing_ok=True)
-    _sync(directory)
+    sync_directory(directory)
     return change
 
 
@@ -69,7 +69,7 @@ def release(directory: Path, serial: int) -> bool:
             held.rename(directory / JOURNAL)
         else:
             held.unlink()
-        _sync(directory)
+        sync_directory(directory)
     return (directory / JOURNAL).exists()
 
 
@@ -83,7 +83,7 @@ def staged(directory: Path) -> Iterator[Change]:
 def discard(directory: Path) -> None:
     """Durably: a journal that came back would be applied over later passes."""
     (directory / JOURNAL).unlink()
-    _sync(directory)
+    sync_directory(directory)
 
 
 def replay(directory: Path) -> None:
@@ -97,8 +97,3 @@ def replay(directory: Path) -> None:
         end = apply(applier, changes)
     record(directory, epoch, end.number)
     discard(directory)
-
-
-def _sync(directory: Path) -> None:
-    with tree.opened(directory) as descriptor:
-        os.fsync(descriptor)
