@@ -40,14 +40,36 @@ nav:
       - getting-started/limits.md
   - Guides:
       - Deploy:
+          - guides/deploy-a-stack.md
+          - guides/rollback.md
+          - guides/canaries.md
+          - guides/git.md
+          - guides/images.md
           - guides/secrets.md
+          - guides/placement.md
+          - guides/autoscaling.md
+          - guides/scheduled-jobs.md
+      - Traffic:
+          - guides/reverse-proxy.md
+          - guides/single-sign-on.md
+          - guides/networks.md
+          - guides/multiple-sites.md
       - Data:
           - guides/databases.md
+          - guides/backups.md
+          - guides/volume-failover.md
+          - guides/move-volumes.md
       - Operate:
-          - guides/operations.md
+          - guides/high-availability.md
+          - guides/maintenance.md
+          - guides/upgrade.md
+          - guides/users.md
           - guides/migrate.md
       - Observe:
+          - guides/dashboard.md
+          - guides/logs.md
           - guides/monitoring.md
+          - guides/notifications.md
           - guides/troubleshooting.md
   - Reference:
       - Command line:
@@ -75,6 +97,8 @@ nav:
           - reference/volume-copies.md
           - reference/backups.md
       - Cluster:
+          - reference/installation.md
+          - reference/upgrades.md
           - reference/failures.md
           - reference/addresses.md
           - reference/security.md
@@ -83,6 +107,7 @@ nav:
           - reference/dashboard.md
           - reference/dashboard-access.md
           - reference/logs.md
+          - reference/monitoring.md
           - reference/metrics.md
           - reference/notifications.md
       - APIs and tools:

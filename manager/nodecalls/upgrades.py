@@ -28,7 +28,7 @@ _LIMIT = 150.0
 # What a node says whose release does not have this service.
 _TOO_OLD = (
     "its flota is too old to upgrade itself: install the new release there by hand this time "
-    "(docs/getting-started/install.md)"
+    "(docs/reference/upgrades.md)"
 )
 _KEEPS_NONE = "its flota is too old to keep packages: install the file there with apt this time"
 

@@ -27,8 +27,8 @@ every_document = pytest.mark.parametrize("document", DOCUMENTS, ids=page_name)
 
 
 @every_document
-def test_files_that_are_named_are_there(document: Path) -> None:
-    """`a/b.py` may be short for any path that ends so."""
+def test_named_files_exist(document: Path) -> None:
+    """`a/b.py` may abbreviate any path with that suffix."""
     named = re.findall(r"`([\w./-]+\.(?:py|proto|sh))`", document.read_text())
     # The tutorial's reader writes files of their own, each introduced by its name.
     named = set(named) - set(re.findall(r"^`(\S+)`:\n```", document.read_text(), re.MULTILINE))
@@ -36,13 +36,13 @@ def test_files_that_are_named_are_there(document: Path) -> None:
 
 
 def anchors(document: Path) -> set[str]:
-    """What a link to a heading is called, as GitHub does it."""
+    """The anchors that GitHub generates for the document's headings."""
     headings = re.findall(r"^#+ (.*)", FENCED.sub("", document.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @every_document
-def test_links_lead_somewhere(document: Path) -> None:
+def test_link_targets_exist(document: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", document.read_text())
     assert [target for target, _ in links if not (document.parent / target).exists()] == []
     assert [
@@ -53,7 +53,7 @@ def test_links_lead_somewhere(document: Path) -> None:
 
 
 def command_lines(text: str) -> Iterator[str]:
-    """What follows `flota` in each of its commands, without comments."""
+    """The arguments of each `flota` command in the text, without comments."""
     short = (" ".join(span.split()) for span in re.findall(r"`([^`]+)`", FENCED.sub("", text)))
     for line in "\n".join([*FENCED.findall(text), *short]).replace("\\\n", " ").splitlines():
         code = re.sub(r"(^| )#(?= )[^#]*$", "", re.sub(r"^\w*# ", "", line))
@@ -118,3 +118,34 @@ def test_pages_that_the_code_mentions_exist() -> None:
     }
     assert len(mentions) > 20
     assert [(source, page) for source, page in sorted(mentions) if not (ROOT / page).exists()] == []
+
+
+GENERATED = {"commands.md", "metrics.md", "problems.md"}
+RETIRED_TERMS = re.compile(
+    r"front doors?|stand-ins?|unsteady|\bsilen(?:t|ce)\b|set aside|\btrouble\b|\bshadows?\b|\binstants?\b",
+    re.IGNORECASE,
+)
+
+
+def test_the_manual_uses_standard_terms() -> None:
+    """concepts.md lists the standard terms. A released name may appear as code, or in italics where it is explained."""
+    found = [
+        (page_name(page), term)
+        for page in DOCS.rglob("*.md")
+        if page.name not in GENERATED
+        for prose in [re.sub(r"`[^`]*`|\]\([^)]*\)|(?<!\*)\*[a-z -]+\*", "", FENCED.sub("", page.read_text()))]
+        for term in RETIRED_TERMS.findall(" ".join(prose.split()))
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize("document", sorted(DOCS.rglob("*.md")), ids=page_name)
+def test_lists_follow_a_blank_line(document: Path) -> None:
+    """Without the blank line, GitHub shows a list, but the site shows one paragraph."""
+    text = FENCED.sub("", document.read_text())
+    assert re.findall(r"^(?![*-] |\d+\. |#| ).+\n(?:[*-]|1\.) .*", text, re.MULTILINE) == []
+
+
+def test_the_guides_can_be_read_in_an_hour() -> None:
+    """Corner cases belong in the reference."""
+    assert sum(len(page.read_text().split()) for page in (DOCS / "guides").glob("*.md")) < 12_000
