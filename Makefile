@@ -94,6 +94,7 @@ proto: python ## regenerate the messages of all .proto files
 docs: python ## the reference pages that are made from the code
 	@$(PYTHON) -m flota.cli.reference docs/reference/commands.md
 	@$(PYTHON) -m flota.node.metrics_page docs/reference/metrics.md
+	@$(PYTHON) -m flota.manager.problems.reference docs/reference/problems.md
 
 site: python ## the manual as a website with search, in build/site (read it: python3 -m http.server -b 127.0.0.1 -d build/site)
 	@tools/site/build

@@ -109,6 +109,7 @@ nav:
           - reference/logs.md
           - reference/monitoring.md
           - reference/metrics.md
+          - reference/problems.md
           - reference/notifications.md
       - APIs and tools:
           - reference/docker-api.md

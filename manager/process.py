@@ -14,6 +14,7 @@ from random import SystemRandom
 
 import grpc.aio
 import structlog
+from prometheus_client import REGISTRY
 
 from flota.base.background import TaskGroup
 from flota.manager.access.audit import Audit
@@ -52,6 +53,9 @@ from flota.manager.metrics.store import StoreMetrics
 from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls
 from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
 from flota.manager.operations import Operations
+from flota.manager.problems.loop import Problems
+from flota.manager.problems.metrics import ProblemMetrics
+from flota.manager.problems.model import Facts
 from flota.manager.raft.interface import MemberStatus, RaftConfig, RaftError
 from flota.manager.raft.membership_service import MembershipServicer
 from flota.manager.raft.metrics import RaftMetrics
@@ -159,6 +163,9 @@ class Manager:
             operations=self._operations,
             clones=self._dispatcher.clones,
         )
+        facts = Facts(members=self._members, clones=self._dispatcher.clones)
+        self._problems = self._control.problems = Problems(self.store, clock, facts)
+        REGISTRY.register(ProblemMetrics(self._problems))
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)
         self._backups = BackupJobs(self.store, clock, self._node_calls, config.node_id, swarm_file)
         transfers = CalledTransferNodes(self._node_calls, self._dispatcher.registry_auth)
@@ -364,7 +371,8 @@ class Manager:
             UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
             BackupLoop(self._backups),
             RootRotator(self.store),
-            Notifications(self._operations),
+            self._problems,
+            Notifications(self._operations, self._problems),
             CertificateLoop(self._operations, self.config.node_id),
             RoleManager(self.store, self.raft, self.config.node_id, self._dispatcher.knows_managers),
         ]

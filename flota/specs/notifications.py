@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from flota.v1.notifications_pb2 import Notifier
 
-# For `notify add --on`. Each has its check in manager/controllers/notifications/conditions.py.
-TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk", "copies")
+# For `notify add --on`. Each problem code has one of them (manager/problems/).
+TOPICS = ("node", "replicas", "deploy", "run", "backup", "certificate", "disk", "copies", "route", "network", "swarm")
 
 
 def topics_text(notifier: Notifier) -> str:

@@ -20,6 +20,7 @@ from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Network, Node, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.problems_pb2 import Problem
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, SwarmEvent
 from flota.v1.task_states import slot_name
@@ -81,7 +82,7 @@ def summarize(event: Event, store: Store) -> SwarmEvent | None:
         case VolumeHome() as home:
             moved = events.of_move(home, old, lambda id: _hostname(id, store))
             action, attributes = moved or events.of_copies(home, old)
-        case Stack() | StoredRevision() | StackRun() | StackBatch() | BackupTarget():
+        case Stack() | StoredRevision() | StackRun() | StackBatch() | BackupTarget() | Problem():
             return None
         case BackupStatus() as status:
             action, attributes = _backup(status, old) if event.kind != StoreAction.KIND_REMOVE else ("", None)
@@ -107,7 +108,9 @@ def _hostname(node_id: str, store: Store) -> str:
 
 def _named(thing: StoreObject) -> dict[str, str] | None:
     """Networks, secrets and configs."""
-    assert not isinstance(thing, Task | Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject)
+    assert not isinstance(
+        thing, Task | Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject | Problem
+    )
     labels = thing.spec.annotations.labels
     if _RECORD in labels:
         return None

@@ -1,12 +1,12 @@
 """Explains placement: why tasks are on their nodes, or on none; and what a rebalance would move (`service explain`)."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from flota.manager.access.permissions import check_stack, may_change, stack_of
 from flota.manager.access.redaction import shown_service
 from flota.manager.clock import timestamp
-from flota.manager.control.base import ControlBase
+from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.tasks import shown_with_node
 from flota.manager.operations.lookup import find
 from flota.manager.orchestrator.rebalance.plan import Move, plan
@@ -15,7 +15,7 @@ from flota.manager.scheduler.demand import Demand
 from flota.manager.scheduler.filters import refusals
 from flota.manager.scheduler.flapping import avoided_by, avoiding
 from flota.manager.scheduler.node_snapshot import NodeSnapshot, snapshot_of
-from flota.manager.store import Transaction
+from flota.manager.store import Store, Transaction
 from flota.rpc.auth.callers import current_caller
 from flota.specs.notifications import alerts_about
 from flota.v1.control_pb2 import (
@@ -28,18 +28,19 @@ from flota.v1.control_pb2 import (
     TaskMove,
 )
 from flota.v1.objects_pb2 import Service, Task
+from flota.v1.problems_pb2 import Problem
 from flota.v1.types_pb2 import TaskState
 
 # What a person reads, and what fits into an answer whatever the size of the cluster.
 MAX_NODES = 200
 
 
-class Explaining(ControlBase):
+class Explaining(ProblemCalls):
     """The calls that look with the scheduler's eyes."""
 
     async def ExplainService(self, request: ExplainServiceRequest, context: Any) -> ExplainServiceResponse:
         """Every task of a service with what was decided about it, and every node's verdict. Raises NotFound."""
-        store = await self._fresh()
+        listed, store = await self._visible_problems(), self._store
         service = find(store.services, "service", request.service_id)
         tasks = store.tasks.by("service", service.id)
         snapshot = await snapshot_of(store)
@@ -48,6 +49,7 @@ class Explaining(ControlBase):
         nodes, left_out = _verdicts(snapshot, snapshot.demand_of(one_more))
         answer = ExplainServiceResponse(service=shown_service(service), nodes=nodes, nodes_left_out=left_out)
         answer.alerts.extend(alerts_about(service.id, store.notifiers))
+        answer.problems.extend(_of_service(service, listed, store))
         told: set[tuple[int, str]] = set()
         for task in sorted(tasks, key=lambda task: (task.slot, task.node_id, task.meta.created_at.ToNanoseconds())):
             explanation = TaskExplanation(task=shown_with_node(task, store))
@@ -85,6 +87,15 @@ class Explaining(ControlBase):
                 changed.CopyFrom(service)
                 changed.rebalance_asked.CopyFrom(timestamp(self._clock.now()))
                 tx.update(changed)
+
+
+def _of_service(service: Service, problems: Iterable[Problem], store: Store) -> Iterator[Problem]:
+    """The problems of the service itself, and of the volumes that it writes to."""
+    name = service.spec.annotations.name
+    for problem in problems:
+        homes = store.volume_homes.by("name", problem.name) if problem.kind == "volume" else ()
+        if (problem.kind, problem.name) == ("service", name) or any(name in home.writers for home in homes):
+            yield problem
 
 
 def _waits_for_a_node(task: Task) -> bool:

@@ -3,13 +3,12 @@
 from typing import Any
 
 from flota.manager.control.base import ControlBase
-from flota.manager.controllers.notifications import conditions, delivery
+from flota.manager.controllers.notifications import delivery
 from flota.manager.controllers.notifications.decide import Message
 from flota.manager.operations import notifiers
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FailedPrecondition, InvalidArgument
 from flota.specs.notifications import topics_text
-from flota.v1.control_pb2 import ListProblemsRequest, ListProblemsResponse
 from flota.v1.notifications_pb2 import (
     CreateNotifierRequest,
     CreateNotifierResponse,
@@ -41,15 +40,6 @@ class Notifiers(ControlBase):
     async def ListNotifiers(self, request: ListNotifiersRequest, context: Any) -> ListNotifiersResponse:
         """All, without their URLs."""
         return ListNotifiersResponse(notifiers=(await self._fresh()).notifiers)
-
-    async def ListProblems(self, request: ListProblemsRequest, context: Any) -> ListProblemsResponse:
-        """For `flota status`."""
-        found = await conditions.poll(await self._fresh(), self._clock.now(), conditions.CHECKS, with_muted=True)
-        answer = ListProblemsResponse()
-        for key, condition in found.items():
-            if not condition.unknown:
-                answer.problems.add(topic=key.partition("/")[0], subject=condition.subject, text=condition.text)
-        return answer
 
     async def RemoveNotifier(self, request: RemoveNotifierRequest, context: Any) -> RemoveNotifierResponse:
         """Raises NotFound."""

@@ -9,6 +9,7 @@ from flota.manager.control.git_sync import GitSync
 from flota.manager.control.networks import Networks
 from flota.manager.control.nodes import Nodes
 from flota.manager.control.notifiers import Notifiers
+from flota.manager.control.problems import ProblemCalls
 from flota.manager.control.revisions import Histories
 from flota.manager.control.route_listing import Routes
 from flota.manager.control.secrets import Secrets
@@ -28,6 +29,7 @@ class Control(
     GitSync,
     Histories,
     Explaining,
+    ProblemCalls,
     Tasks,
     Nodes,
     Notifiers,

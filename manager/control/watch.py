@@ -30,7 +30,7 @@ _BATCH_BYTES = 1 << 20
 # The audit log is for admins only (manager/access/audit.py). Stacks have calls of their own (stacks.py).
 _WATCHABLE = (
     frozenset(KINDS)
-    - {"notifier", "backup_target", "backup_status", "followed_stack"}
+    - {"notifier", "backup_target", "backup_status", "followed_stack", "problem"}
     - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"}
 )
 

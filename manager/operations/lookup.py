@@ -14,6 +14,7 @@ from flota.v1.audit_pb2 import AuditPage
 from flota.v1.control_pb2 import ListFilters
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.problems_pb2 import Problem
 from flota.v1.task_states import slot_name, task_name
 
 M = TypeVar("M", Node, Service, Task, Network, Secret, Config)
@@ -52,7 +53,7 @@ def name_of(thing: StoreObject) -> str:
         return task_name(thing)
     if isinstance(thing, Node):
         return thing.description.hostname
-    if isinstance(thing, Notifier | AuditPage | StackObject | VolumeHome | BackupObject):
+    if isinstance(thing, Notifier | AuditPage | StackObject | VolumeHome | BackupObject | Problem):
         return ""
     if isinstance(thing, ServiceHistory):
         return thing.revisions[-1].spec.annotations.name if thing.revisions else ""
@@ -63,7 +64,7 @@ def labels_of(thing: StoreObject) -> dict[str, str]:
     """The labels a user gave."""
     if isinstance(thing, Task):
         return dict(thing.service_annotations.labels)
-    if isinstance(thing, Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject):
+    if isinstance(thing, Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject | Problem):
         return {}
     return dict(thing.spec.annotations.labels)
 
@@ -93,7 +94,7 @@ def _answers_to(thing: StoreObject) -> set[str]:
             f"{thing.service_annotations.name}.{slot_name(thing.slot) or thing.node_id}",
         }
     elif not isinstance(
-        thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject
+        thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject | Problem
     ):
         names.add(thing.spec.annotations.name)
     return names - {""}

@@ -132,3 +132,5 @@ class MemberStatus:
     trouble: str = ""
     # Committed entries that it has not confirmed; only the leader knows of others.
     behind: int = 0
+    # Index of the last entry that it has confirmed.
+    match: int = 0

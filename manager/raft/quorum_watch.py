@@ -64,6 +64,7 @@ class QuorumWatch:
             reachable=self.takes_part(id),
             trouble=self._problem_of(id),
             behind=max(0, raft.log.committed - match),
+            match=match,
         )
 
     def may_take_part(self, raft_id: int) -> bool:

@@ -18,6 +18,7 @@ from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.problems_pb2 import Problem
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
@@ -40,6 +41,7 @@ StoreObject = (
     | StackObject
     | VolumeHome
     | BackupObject
+    | Problem
 )
 Keys = Callable[[Any], Iterable[Hashable]]
 
@@ -217,6 +219,7 @@ KINDS: dict[str, Kind] = {
         Kind("service_history", ServiceHistory),
         Kind("audit_page", AuditPage, since=3),
         Kind("notifier", Notifier, lambda notifier: notifier.name, since=4),
+        Kind("problem", Problem, since=5),
         Kind("backup_target", BackupTarget, lambda target: target.name, since=4),
         Kind("backup_status", BackupStatus, since=4),
         Kind("stack", Stack, lambda stack: stack.name, since=4),

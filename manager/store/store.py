@@ -31,6 +31,7 @@ from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.problems_pb2 import Problem
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreSnapshot, StoreTransaction, SwarmEvent
 
@@ -114,6 +115,7 @@ class Store:
         self.volume_homes: Table[VolumeHome] = self._tables["volume_home"]
         self.backup_targets: Table[BackupTarget] = self._tables["backup_target"]
         self.backup_statuses: Table[BackupStatus] = self._tables["backup_status"]
+        self.problems: Table[Problem] = self._tables["problem"]
 
     @property
     def cluster(self) -> Cluster | None:

@@ -17,6 +17,7 @@ from flota.v1.features import Feature, refusal, supports
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
+from flota.v1.problems_pb2 import Problem
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import StoreAction, StoreTransaction
 
@@ -91,6 +92,7 @@ class Transaction:
         self.volume_homes: View[VolumeHome] = self._views["volume_home"]
         self.backup_targets: View[BackupTarget] = self._views["backup_target"]
         self.backup_statuses: View[BackupStatus] = self._views["backup_status"]
+        self.problems: View[Problem] = self._views["problem"]
         self.actions: dict[tuple[str, str], StoreAction] = {}
 
     def create(self, thing: StoreObject) -> None:

@@ -28,7 +28,8 @@ async def doctor(session: Session, form: str | None) -> None:
 
     Checks programs, kernel, control groups, disk, memory, clock, ports and firewalls. If the daemon runs: also the
     node, its certificate, its connection to the managers, and by trying, its networks and published ports; on a manager
-    those of all nodes. Changes no service or network. The exit status is 1 when something does not work.
+    those of all nodes, and the problems that flota status lists. Changes no service or network. The exit status is 1
+    when something does not work.
     """
     from flota.cli.doctor.report import report
 
@@ -42,13 +43,15 @@ async def _findings(session: Session) -> list[Finding]:
 
     from flota.cli.doctor import machine, network_checks, swarm
     from flota.cli.doctor.finding import failure, warning
+    from flota.cli.doctor.problems import swarm_problems
     from flota.client.session import failure_of
+    from flota.specs.problems import RESTORE_QUORUM
     from flota.v1.local_pb2 import InfoRequest, InfoResponse
     from flota.v1.types_pb2 import NodeRole
 
     if session.elsewhere:
         unchecked = warning("machine", "only the swarm is checked from here", "run flota doctor on each node, too")
-        return [unchecked, *await swarm.cluster(session), *await network_checks.summary(session, is_manager=True)]
+        return [unchecked, *await swarm_problems(session), *await network_checks.summary(session, is_manager=True)]
     here = machine.Machine()
     own: list[Finding] = []
     try:
@@ -66,10 +69,11 @@ async def _findings(session: Session) -> list[Finding]:
         own += await swarm.managers_reached(peer.address for peer in info.managers)
     if info.state == InfoResponse.STATE_ACTIVE and info.role == NodeRole.NODE_ROLE_MANAGER:
         try:
-            own += await swarm.cluster(session)
+            own += await swarm_problems(session)
         except grpc.aio.AioRpcError as error:
-            own.append(failure("swarm", str(failure_of(error, session.host)), swarm.NO_LEADER))
-    if info.state == InfoResponse.STATE_ACTIVE and not any(one.area == "swarm" and one.advice for one in own):
+            own.append(failure("swarm", str(failure_of(error, session.host)), RESTORE_QUORUM))
+    is_cut_off = any(one.area == "swarm" and one.advice and not one.code for one in own)
+    if info.state == InfoResponse.STATE_ACTIVE and not is_cut_off:
         own += await network_checks.summary(session, is_manager=info.role == NodeRole.NODE_ROLE_MANAGER)
     return [*await asyncio.to_thread(_machine, here), *own]
 

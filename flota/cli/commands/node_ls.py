@@ -77,11 +77,12 @@ async def ls(session: Session, filters: tuple[str, ...], form: str | None, quiet
     else:
         print_rows(_COLUMNS, rows, form, quiet, _MORE | floating)
     if form in (None, "", "table") and not quiet:
-        from flota.cli.doctor.addresses import clones, namesakes, taken_back
         from flota.cli.doctor.node_tunnels import cut_off
+        from flota.specs.node_identity import conflicts
 
-        twins = (*clones(nodes), *taken_back(nodes, time.time()), *namesakes(nodes))
-        for finding in (*twins, *cut_off(nodes, there.cluster.spec.node_tunnels)):
+        for conflict in conflicts(nodes, time.time()):
+            session.warn(f"{conflict.text}; {conflict.fix}")
+        for finding in cut_off(nodes, there.cluster.spec.node_tunnels):
             session.warn(f"{finding.what}; {finding.advice}")
 
 

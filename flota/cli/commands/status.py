@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -10,28 +11,52 @@ from flota.cli.arguments.options import inspect_format_option
 from flota.cli.groups import Command
 from flota.cli.session import Session, talks
 
+if TYPE_CHECKING:
+    from flota.v1.problems_pb2 import Problem
+
 # Lines of each list: together they fit one screen.
-_MAX_STACKS, _MAX_PROBLEMS = 8, 10
+_MAX_STACKS, _MAX_PROBLEMS, _MAX_ADVICE = 8, 10, 3
 
 
-@click.command(cls=Command, examples=["flota status", "flota status --format json | jq .Attention"])
+@click.command(
+    cls=Command, examples=["flota status", "flota status --format json | jq .Attention", "flota status --check"]
+)
 @inspect_format_option
 @click.option("-a", "--all", "everything", is_flag=True, help="Do not shorten the lists to one screen.")
+@click.option("--check", is_flag=True, help="Act as a Nagios plugin: exit with 0 (OK), 1 (warning) or 2 (critical).")
+def status(form: str | None, everything: bool, check: bool) -> None:
+    """Show the swarm on one screen, and what needs attention.
+
+    With --check, advice and problems that are pending or acknowledged do not count. A swarm that has no leader, or
+    cannot be asked, is critical.
+    """
+    if check:
+        from flota.cli.failures import BadFlag
+        from flota.cli.nagios import run_check
+
+        if form:
+            raise BadFlag("--check has its own output, and cannot be combined with --format")
+        raise click.exceptions.Exit(run_check())
+    _show(form, everything)
+
+
 @talks
-async def status(session: Session, form: str | None, everything: bool) -> None:
-    """Show the swarm on one screen, and what needs attention."""
+async def _show(session: Session, form: str | None, everything: bool) -> None:
     from flota.cli.output.objects import print_object
+    from flota.cli.output.problems import problem_data
     from flota.cli.overview import overview
+    from flota.specs.problems import is_advice
 
-    shape = await overview(session)
+    shape, listed = await overview(session)
+    problems, advice = [one for one in listed if not is_advice(one)], list(filter(is_advice, listed))
     if form:
-        print_object(shape, form)
+        lists = {"Attention": list(map(problem_data, problems)), "Advice": list(map(problem_data, advice))}
+        print_object(shape | lists, form)
     else:
-        click.echo("\n".join(_lines(shape, everything)))
+        click.echo("\n".join([*_summary(shape, everything), *_problems(problems, advice, everything)]))
 
 
-def _lines(shape: dict[str, Any], everything: bool) -> list[str]:
-    from flota.cli.output.colours import painted
+def _summary(shape: dict[str, Any], everything: bool) -> list[str]:
     from flota.cli.output.tables import align
 
     nodes, managers, services, tasks = (shape[key] for key in ("Nodes", "Managers", "Services", "Tasks"))
@@ -45,18 +70,35 @@ def _lines(shape: dict[str, Any], everything: bool) -> list[str]:
         *([["Updating", ", ".join(services["Updating"])]] if services["Updating"] else []),
     ]
     lines = align(summary).splitlines()
-    stacks, problems = shape["Stacks"], shape["Attention"]
-    if stacks:
+    if stacks := shape["Stacks"]:
         shown = stacks if everything else stacks[:_MAX_STACKS]
         rows = [[one["Name"] or "(none)", str(one["Services"]), f"{one['Running']}/{one['Desired']}"] for one in shown]
         lines += ["", *align([["STACK", "SERVICES", "TASKS"], *rows]).splitlines(), *_more(stacks, shown)]
+    return lines
+
+
+def _problems(problems: Sequence[Problem], advice: Sequence[Problem], everything: bool) -> list[str]:
+    from flota.cli.output.colours import painted
+
+    lines = ["", *_listing(advice, None if everything else _MAX_ADVICE)] if advice else []
     if not problems:
         return [*lines, "", f"{painted('✓', 'green')} Nothing needs attention."]
-    shown = problems if everything else problems[:_MAX_PROBLEMS]
-    lines += ["", "Needs attention:"]
-    lines += [f"{painted('!', 'yellow')} {one['What']}  → {one['Advice']}" for one in shown]
-    return [*lines, *_more(problems, shown)]
+    return [*lines, "", "Needs attention:", *_listing(problems, None if everything else _MAX_PROBLEMS)]
 
 
-def _more(things: list[Any], shown: list[Any]) -> list[str]:
+def _listing(problems: Sequence[Problem], limit: int | None) -> list[str]:
+    from flota.cli.output.colours import painted
+    from flota.cli.output.problems import acknowledgement_line, problem_line
+    from flota.specs.problems import is_advice, is_alarm, severity_word
+
+    lines = []
+    for problem in problems[:limit]:
+        colour = "red" if is_alarm(problem) and severity_word(problem) == "critical" else "yellow"
+        lines.append(f"{'i' if is_advice(problem) else painted('!', colour)} {problem_line(problem)}")
+        if acknowledged := acknowledgement_line(problem):
+            lines.append(f"  {acknowledged}")
+    return [*lines, *_more(problems, problems[:limit])]
+
+
+def _more(things: Sequence[Any], shown: Sequence[Any]) -> list[str]:
     return [f"… and {len(things) - len(shown)} more (--all)"] if len(things) > len(shown) else []

@@ -20,6 +20,8 @@ class Finding:
     advice: str = ""
     # False: nothing is known to be wrong, as it could not be tried.
     tried: bool = True
+    # Set if it is an entry of the swarm's list of problems.
+    code: str = ""
 
 
 def ok(area: str, what: str) -> Finding:

@@ -17,6 +17,7 @@ def report(found: list[Finding], form: str | None) -> None:
         rows = [
             {"area": each.area, "verdict": each.verdict, "what": each.what, "advice": each.advice}
             | ({} if each.tried else {"tried": False})
+            | ({"code": each.code} if each.code else {})
             for each in found
         ]
         print_data(rows, form)
@@ -34,6 +35,8 @@ def _lines(found: list[Finding]) -> list[str]:
     lines = []
     for each in found:
         sign, colour = _SIGNS[each.verdict] if each.tried else ("?", "yellow")
+        if each.code and each.verdict == "ok":
+            sign = "i"
         lines.append(f"{painted(sign, colour)} {each.area:<{width}}  {each.what}")
         if each.advice:
             lines.append(f"  {'':<{width}}  → {each.advice}")

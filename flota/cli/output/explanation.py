@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from flota.cli.output.problems import acknowledgement_line, problem_line
 from flota.cli.output.tables import align
 from flota.client.human import since
 from flota.client.rollout import release_facts
@@ -24,6 +25,7 @@ def explanation(
 ) -> str:
     """All lines; `names` maps ids of nodes to hostnames, and `git` says what the service's stack follows."""
     lines = [*_service(answer.service), *[f"git: {git}"] * bool(git), *(f"reported: {text}" for text in answer.alerts)]
+    lines += [f"{problem_line(one)}  {acknowledgement_line(one)}".rstrip() for one in answer.problems]
     # Ended tasks that will not be restarted represent their slots.
     resting = {task.id for task in at_rest(answer.service, [each.task for each in answer.tasks]).values()}
     shown = [

@@ -28,7 +28,7 @@ Control/ListProblems Users/GetCaller Users/RenewCertificate
 _OPERATOR = """
 Control/ResolveImage
 Control/CreateService Control/UpdateService Control/RemoveService Control/CheckChanges Control/RebalanceServices
-Control/RunService
+Control/RunService Control/AcknowledgeProblems
 Control/PauseUpdate Control/ResumeUpdate Control/PromoteUpdate
 Control/CreateNetwork Control/RemoveNetwork Control/CreateSecret Control/UpdateSecret Control/RemoveSecret
 Control/CreateConfig Control/UpdateConfig Control/RemoveConfig

@@ -1,6 +1,6 @@
 """What a notifier is told, and when. Pure.
 
-A condition becomes an alert; the alert puts one notice into the outbox when it has lasted, and one when it has been
+A condition becomes an alert; the alert puts one notice into the outbox at once, and one when it has been
 absent for a while. Alerts, outbox and rate limit are stored, so a new leader repeats and forgets nothing.
 """
 
@@ -44,7 +44,7 @@ def decide(stored: Notifier, conditions: Mapping[str, Condition], now: float) ->
         if condition is None:
             wake_at = min(wake_at, _absent(notifier, key, now))
         elif not condition.unknown:
-            wake_at = min(wake_at, _present(notifier, key, condition, now))
+            _present(notifier, key, condition, now)
         elif not notifier.alerts[key].reported:
             del notifier.alerts[key]
         else:
@@ -64,28 +64,23 @@ def _selected(notifier: Notifier, conditions: Mapping[str, Condition]) -> dict[s
         if counts[topic] <= MAX_ALERTS:
             selected[key] = condition
         else:
-            selected[f"{topic}/"] = Condition(
-                "", f"more than {MAX_ALERTS} alerts of the topic {topic}", condition.after
-            )
+            selected[f"{topic}/"] = Condition(f"more than {MAX_ALERTS} alerts of the topic {topic}")
     return selected
 
 
-def _present(notifier: Notifier, key: str, condition: Condition, now: float) -> float:
+def _present(notifier: Notifier, key: str, condition: Condition, now: float) -> None:
     if key not in notifier.alerts or notifier.alerts[key].episode != condition.episode:
         notifier.alerts[key].CopyFrom(Alert(since=timestamp(now), episode=condition.episode))
     alert = notifier.alerts[key]
     alert.ClearField("absent_since")
     if alert.reported:
-        return math.inf
-    if condition.after and (due := seconds(alert.since) + condition.after) > now:
-        return due
+        return
     alert.reported, alert.text = True, " ".join(condition.text.split())[:_MAX_TEXT]
     _post(notifier, alert.text, now, over=False)
-    return math.inf
 
 
 def _absent(notifier: Notifier, key: str, now: float) -> float:
-    """An alert that is not reported yet waits, too: a service in a crash loop is whole for moments."""
+    """Resolve the alert once its condition has been absent for OVER_AFTER."""
     alert = notifier.alerts[key]
     if not alert.HasField("absent_since"):
         alert.absent_since.CopyFrom(timestamp(now))

@@ -14,9 +14,11 @@ from prometheus_client import Counter
 
 from flota.base.background import TaskGroup
 from flota.manager.access.owners import caller_of
-from flota.manager.controllers.notifications import conditions, delivery
+from flota.manager.controllers.notifications import delivery
+from flota.manager.controllers.notifications.conditions import conditions_of
 from flota.manager.controllers.notifications.decide import after_delivery, decide, message_of, send_at
 from flota.manager.operations import Operations, notifiers
+from flota.manager.problems.loop import ProblemList, Problems
 from flota.manager.store import StoreError, WatchClosed, Watcher
 from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FlotaError, PermissionDenied
@@ -24,10 +26,8 @@ from flota.v1.notifications_pb2 import Notifier
 
 _log = structlog.get_logger("notifications")
 MESSAGES = Counter("flota_notifications_total", "Messages to notifiers: sent or failed.", ["notifier", "result"])
-# Seconds between checks of the swarm: at least, and at most (certificates end without a change of the store).
+# Seconds between two decisions: at least, and at most.
 _PAUSE, _PERIOD = 1.0, 60.0
-# A look at a large swarm takes a while; the pause after it is so many times as long.
-_REST = 20
 # Child processes at a time.
 _SENDERS = 4
 
@@ -37,9 +37,11 @@ class Notifications:
 
     name = "notifications"
 
-    def __init__(self, operations: Operations, deliver: delivery.Deliver = delivery.deliver) -> None:
+    def __init__(
+        self, operations: Operations, problems: Problems, deliver: delivery.Deliver = delivery.deliver
+    ) -> None:
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
-        self._deliver = deliver
+        self._problems, self._deliver = problems, deliver
         self._sending: set[str] = set()
         self._senders = asyncio.Semaphore(_SENDERS)
 
@@ -47,21 +49,27 @@ class Notifications:
         """Runs until cancelled."""
         async with TaskGroup() as group:
             while True:
-                # Without a notifier, nothing else is watched.
                 with suppress(WatchClosed), self._store.watch("notifier") as changes:
-                    while not len(self._store.notifiers):
-                        await changes.next()
-                with suppress(WatchClosed), self._store.watch() as changes:
-                    while len(self._store.notifiers):
-                        await self._round(group, changes)
+                    relay = group.create_task(self._wake_on_problems(changes))
+                    try:
+                        while True:
+                            await self._round(group, changes)
+                    finally:
+                        relay.cancel()
+
+    async def _wake_on_problems(self, changes: Watcher) -> None:
+        listed = ProblemList()
+        while True:
+            listed = await self._problems.changed(listed)
+            changes.nudge()
 
     async def _round(self, group: TaskGroup, changes: Watcher) -> None:
         changes.take()
-        began = self._clock.now()
-        topics = {topic for notifier in self._store.notifiers for topic in notifier.topics or conditions.CHECKS}
-        found = await conditions.poll(self._store, began, topics)
-        pause = min(_PERIOD, max(_PAUSE, (self._clock.now() - began) * _REST))
-        wake_at = began + _PERIOD
+        if (listed := self._problems.latest) is None or not len(self._store.notifiers):
+            await changes.next()
+            return
+        found = conditions_of(listed)
+        wake_at = self._clock.now() + _PERIOD
         for notifier in self._store.notifiers:
             changed, due = decide(notifier, found, self._clock.now())
             wake_at = min(wake_at, due)
@@ -74,7 +82,7 @@ class Notifications:
                 group.create_task(self._send(notifier.id))
             else:
                 wake_at = min(wake_at, due)
-        await asyncio.sleep(pause)
+        await asyncio.sleep(_PAUSE)
         if not changes.take():
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(_PERIOD, wake_at - self._clock.now())):

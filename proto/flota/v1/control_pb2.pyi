@@ -5,6 +5,7 @@ What people and tools ask of the cluster. Every update names the version it rest
 
 from collections import abc as _abc
 from flota.v1 import objects_pb2 as _objects_pb2
+from flota.v1 import problems_pb2 as _problems_pb2
 from flota.v1 import routes_pb2 as _routes_pb2
 from flota.v1 import specs_pb2 as _specs_pb2
 from flota.v1 import store_pb2 as _store_pb2
@@ -795,12 +796,17 @@ Global___RunServiceResponse: _TypeAlias = RunServiceResponse  # noqa: Y015
 class ListProblemsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    DETAILED_FIELD_NUMBER: _builtins.int
+    detailed: _builtins.bool
+    """Answer with `detailed` in place of `problems`."""
     def __init__(
         self,
+        *,
+        detailed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detailed", b"detailed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -836,16 +842,28 @@ class ListProblemsResponse(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    DETAILED_FIELD_NUMBER: _builtins.int
+    IS_DETAILED_FIELD_NUMBER: _builtins.int
+    is_detailed: _builtins.bool
+    """False if the request did not ask for details, or the manager is of release 0.2.0."""
     @_builtins.property
-    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListProblemsResponse.Problem]: ...
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListProblemsResponse.Problem]:
+        """Without advice."""
+
+    @_builtins.property
+    def detailed(self) -> _containers.RepeatedCompositeFieldContainer[_problems_pb2.Problem]:
+        """The most urgent first."""
+
     def __init__(
         self,
         *,
         problems: _abc.Iterable[Global___ListProblemsResponse.Problem] | None = ...,
+        detailed: _abc.Iterable[_problems_pb2.Problem] | None = ...,
+        is_detailed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["problems", b"problems"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detailed", b"detailed", "is_detailed", b"is_detailed", "problems", b"problems"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1116,6 +1134,7 @@ class ExplainServiceResponse(_message.Message):
     NODES_FIELD_NUMBER: _builtins.int
     NODES_LEFT_OUT_FIELD_NUMBER: _builtins.int
     ALERTS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     nodes_left_out: _builtins.int
     @_builtins.property
     def service(self) -> _objects_pb2.Service: ...
@@ -1129,6 +1148,10 @@ class ExplainServiceResponse(_message.Message):
     def alerts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What has been reported about it to a notifier, and is not over."""
 
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[_problems_pb2.Problem]:
+        """Its entries in the list of problems."""
+
     def __init__(
         self,
         *,
@@ -1137,10 +1160,11 @@ class ExplainServiceResponse(_message.Message):
         nodes: _abc.Iterable[Global___NodeVerdict] | None = ...,
         nodes_left_out: _builtins.int = ...,
         alerts: _abc.Iterable[_builtins.str] | None = ...,
+        problems: _abc.Iterable[_problems_pb2.Problem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alerts", b"alerts", "nodes", b"nodes", "nodes_left_out", b"nodes_left_out", "service", b"service", "tasks", b"tasks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alerts", b"alerts", "nodes", b"nodes", "nodes_left_out", b"nodes_left_out", "problems", b"problems", "service", b"service", "tasks", b"tasks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,6 +7,7 @@ from flota.v1 import control_pb2 as flota_dot_v1_dot_control__pb2
 from flota.v1 import following_pb2 as flota_dot_v1_dot_following__pb2
 from flota.v1 import local_pb2 as flota_dot_v1_dot_local__pb2
 from flota.v1 import notifications_pb2 as flota_dot_v1_dot_notifications__pb2
+from flota.v1 import problems_pb2 as flota_dot_v1_dot_problems__pb2
 from flota.v1 import stack_pb2 as flota_dot_v1_dot_stack__pb2
 from flota.v1 import store_pb2 as flota_dot_v1_dot_store__pb2
 
@@ -138,6 +139,11 @@ class ControlStub:
                 '/flota.v1.Control/ListProblems',
                 request_serializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
                 response_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
+                _registered_method=True)
+        self.AcknowledgeProblems = channel.unary_unary(
+                '/flota.v1.Control/AcknowledgeProblems',
+                request_serializer=flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsRequest.SerializeToString,
+                response_deserializer=flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsResponse.FromString,
                 _registered_method=True)
         self.ExplainService = channel.unary_unary(
                 '/flota.v1.Control/ExplainService',
@@ -458,8 +464,14 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListProblems(self, request, context):
-        """What notifiers would report now, without their delays, and also of muted services.
+        """The problems that the caller may see, including pending, acknowledged and muted ones.
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcknowledgeProblems(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -803,6 +815,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ListProblems,
                     request_deserializer=flota_dot_v1_dot_control__pb2.ListProblemsRequest.FromString,
                     response_serializer=flota_dot_v1_dot_control__pb2.ListProblemsResponse.SerializeToString,
+            ),
+            'AcknowledgeProblems': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcknowledgeProblems,
+                    request_deserializer=flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsRequest.FromString,
+                    response_serializer=flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsResponse.SerializeToString,
             ),
             'ExplainService': grpc.unary_unary_rpc_method_handler(
                     servicer.ExplainService,
@@ -1540,6 +1557,33 @@ class Control:
             '/flota.v1.Control/ListProblems',
             flota_dot_v1_dot_control__pb2.ListProblemsRequest.SerializeToString,
             flota_dot_v1_dot_control__pb2.ListProblemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcknowledgeProblems(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flota.v1.Control/AcknowledgeProblems',
+            flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsRequest.SerializeToString,
+            flota_dot_v1_dot_problems__pb2.AcknowledgeProblemsResponse.FromString,
             options,
             channel_credentials,
             insecure,

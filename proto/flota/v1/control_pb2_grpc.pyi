@@ -8,6 +8,7 @@ from flota.v1 import control_pb2 as _control_pb2
 from flota.v1 import following_pb2 as _following_pb2
 from flota.v1 import local_pb2 as _local_pb2
 from flota.v1 import notifications_pb2 as _notifications_pb2
+from flota.v1 import problems_pb2 as _problems_pb2
 from flota.v1 import stack_pb2 as _stack_pb2
 from flota.v1 import store_pb2 as _store_pb2
 from grpc import aio as _aio
@@ -60,7 +61,8 @@ class ControlStub:
     ListRoutes: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]
     ListServiceStatuses: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]
     ListProblems: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]
-    """What notifiers would report now, without their delays, and also of muted services."""
+    """The problems that the caller may see, including pending, acknowledged and muted ones."""
+    AcknowledgeProblems: _grpc.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]
     ExplainService: _grpc.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]
     GetServiceHistory: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]
     RebalanceServices: _grpc.UnaryUnaryMultiCallable[_control_pb2.RebalanceServicesRequest, _control_pb2.RebalanceServicesResponse]
@@ -131,7 +133,8 @@ class ControlAsyncStub(ControlStub):
     ListRoutes: _aio.UnaryUnaryMultiCallable[_control_pb2.ListRoutesRequest, _control_pb2.ListRoutesResponse]  # type: ignore[assignment]
     ListServiceStatuses: _aio.UnaryUnaryMultiCallable[_control_pb2.ListServiceStatusesRequest, _control_pb2.ListServiceStatusesResponse]  # type: ignore[assignment]
     ListProblems: _aio.UnaryUnaryMultiCallable[_control_pb2.ListProblemsRequest, _control_pb2.ListProblemsResponse]  # type: ignore[assignment]
-    """What notifiers would report now, without their delays, and also of muted services."""
+    """The problems that the caller may see, including pending, acknowledged and muted ones."""
+    AcknowledgeProblems: _aio.UnaryUnaryMultiCallable[_problems_pb2.AcknowledgeProblemsRequest, _problems_pb2.AcknowledgeProblemsResponse]  # type: ignore[assignment]
     ExplainService: _aio.UnaryUnaryMultiCallable[_control_pb2.ExplainServiceRequest, _control_pb2.ExplainServiceResponse]  # type: ignore[assignment]
     GetServiceHistory: _aio.UnaryUnaryMultiCallable[_control_pb2.GetServiceHistoryRequest, _control_pb2.GetServiceHistoryResponse]  # type: ignore[assignment]
     RebalanceServices: _aio.UnaryUnaryMultiCallable[_control_pb2.RebalanceServicesRequest, _control_pb2.RebalanceServicesResponse]  # type: ignore[assignment]
@@ -319,7 +322,14 @@ class ControlServicer(metaclass=_abc_1.ABCMeta):
         request: _control_pb2.ListProblemsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.ListProblemsResponse, _abc.Awaitable[_control_pb2.ListProblemsResponse]]:
-        """What notifiers would report now, without their delays, and also of muted services."""
+        """The problems that the caller may see, including pending, acknowledged and muted ones."""
+
+    @_abc_1.abstractmethod
+    def AcknowledgeProblems(
+        self,
+        request: _problems_pb2.AcknowledgeProblemsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_problems_pb2.AcknowledgeProblemsResponse, _abc.Awaitable[_problems_pb2.AcknowledgeProblemsResponse]]: ...
 
     @_abc_1.abstractmethod
     def ExplainService(

@@ -66,7 +66,7 @@ def test_a_manager_from_a_snapshot_fails_until_it_has_caught_up(make_lab: MakeLa
     block(m1, f"ip daddr {m1.address} ip saddr {m3.address} tcp sport 2377")
     block(m2, f"ip daddr {m2.address} ip saddr {m3.address} tcp sport 2377")
     lab.start("m3")
-    names(m1, "m3 stores nothing", "2377/tcp")
+    names(m1, "manager m3 is unreachable", "2377/tcp")
     unblock(m1)
     unblock(m2)
     wait_until(lambda: not faults(m1, "doctor"), "all is well")

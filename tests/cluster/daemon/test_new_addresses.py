@@ -51,7 +51,7 @@ def test_a_worker_and_the_only_manager_get_new_addresses(make_lab) -> None:
     process, before = serve(m1, w1), nodes(m1, "{{.ID}} {{.Labels}}")
     worker, manager = renumber(w1), renumber(m1)
     wait_until(lambda: f"m1 Ready {manager}" in nodes(m1), "m1 at its new address")
-    wait_until(lambda: f"on each of them: flota swarm join {manager}" in doctor(m1), "doctor names the remedy")
+    wait_until(lambda: f"on w1: flota swarm join {manager}" in doctor(m1), "doctor names the remedy")
     assert "is still worker" in w1.flota("swarm", "join", manager)
     assert nodes(m1) == [f"m1 Ready {manager}", f"w1 Ready {worker}"]
     wait_until(lambda: answers(w1, manager), "the task answers through the manager")

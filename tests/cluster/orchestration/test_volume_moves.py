@@ -68,7 +68,7 @@ def test_a_volume_moves_by_command_and_by_drain_and_stays_after_a_failure(make_l
         assert (here / "data/_data/count").read_text().split()[: len(said)] == list(map(str, said))
 
         m1.flota("node", "update", "--availability", "drain", "--wait", "m1")
-        assert "data, wal cannot leave m1: w1: its availability is drain" in m1.flota("doctor", check=False)
+        assert "volume data cannot leave m1: w1: its availability is drain" in m1.flota("doctor", check=False)
 
 
 @pytest.mark.slow

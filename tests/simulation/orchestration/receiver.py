@@ -3,6 +3,7 @@
 import asyncio
 
 from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.problems.loop import Problems
 
 
 class Receiver:
@@ -23,7 +24,11 @@ class Receiver:
         """Another leader takes over."""
         if self.loop is not None:
             self.loop.cancel()
-        self.loop = self.world._group.create_task(Notifications(self.world.operations, self.deliver).run())
+        self.loop = self.world._group.create_task(self._run())
+
+    async def _run(self):
+        problems = Problems(self.world.store, self.world.clock)
+        await asyncio.gather(problems.run(), Notifications(self.world.operations, problems, self.deliver).run())
 
     def take(self):
         lines = [line for message in self.messages for line in message.body.splitlines()]

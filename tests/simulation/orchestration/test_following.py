@@ -5,7 +5,6 @@ from collections import Counter
 
 import pytest
 
-from flota.manager.controllers.notifications.conditions import poll
 from flota.manager.operations import git_sync, notifiers
 from flota.manager.operations.load import set_scale
 from flota.rpc.errors import ResourceExhausted, Unavailable
@@ -14,6 +13,7 @@ from tests.simulation.orchestration.followed import digest, followed
 from tests.simulation.orchestration.receiver import Receiver
 from tests.simulation.orchestration.seeds import seeds
 from tests.simulation.scenes import on_virtual_time
+from tests.unit.problems.support import found
 
 DB = 'db: {image: "db:16"}'
 FOLLOWS = "x-flota: {follow_image: true}"
@@ -158,7 +158,7 @@ async def test_a_registry_is_asked_once_for_an_image_and_less_often_when_it_limi
         world.servers.asked, world.servers.image = 0, ResourceExhausted("too many requests")
         await asyncio.sleep(3000)
         assert world.servers.asked == 3
-        texts = [one.text for one in (await poll(world.store, world.clock.now(), ["deploy"])).values()]
+        texts = [one.text for one in await found(world.store, world.clock.now(), "source-unreadable")]
         assert sorted(texts) == [f"service {name} cannot follow its image: too many requests" for name in "abc"]
 
 

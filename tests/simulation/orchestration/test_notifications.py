@@ -10,10 +10,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from flota.manager.clock import timestamp
-from flota.manager.controllers.notifications import conditions, decide
+from flota.manager.controllers.notifications import decide
 from flota.manager.operations import files, notifiers, services
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, PermissionDenied
-from flota.specs.notifications import TOPICS
 from flota.v1.backups_pb2 import BackupStatus
 from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Node, Secret
@@ -46,10 +45,6 @@ async def set_state(world, state, node_id=None):
         node.status.silent_since.CopyFrom(timestamp(world.clock.now()))
 
     await world.change_node(node_id or next(iter(world.agents)), change)
-
-
-def test_every_topic_has_a_check():
-    assert tuple(conditions.CHECKS) == TOPICS
 
 
 @pytest.mark.parametrize("seed", seeds(1))

@@ -8,7 +8,6 @@ import asyncio
 import pytest
 
 from flota.manager.control.services import update_as_requested
-from flota.manager.controllers.notifications.conditions import short_services
 from flota.manager.operations import services
 from flota.manager.operations.sleep import put_to_sleep
 from flota.manager.volumes.moves.groups import group_of
@@ -27,6 +26,7 @@ from tests.simulation.orchestration.rollouts import (
 )
 from tests.simulation.orchestration.stories import story
 from tests.simulation.orchestration.weather import Weather
+from tests.unit.problems.support import found
 
 
 async def set_stopped(web: Releases, stopped: bool) -> None:
@@ -103,7 +103,7 @@ async def test_missing_replicas_are_reported_while_a_canary_is_held(world: Weath
     await asyncio.sleep(20)
     await web.update(replicas=9)
     await asyncio.sleep(20)
-    assert [one.unknown async for one in short_services(world.store, world.clock.now())] == [False]
+    assert await found(world.store, world.clock.now(), "service-replicas")
 
 
 @story(3)

@@ -2,12 +2,12 @@
 
 import asyncio
 
-from flota.manager.controllers.notifications import conditions
 from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.v1.images_pb2 import HeldImage, HeldImages
 from tests.simulation.orchestration.scheduled import jobs
 from tests.simulation.scenes import on_virtual_time
+from tests.unit.problems.support import found
 
 IMAGE = "sha256:" + "a" * 64
 
@@ -23,7 +23,7 @@ async def test_a_service_says_that_no_node_may_keep_a_copy() -> None:
             holders.put(node_id, HeldImages(port=1, images=[HeldImage(id=request.image_id)]))
 
         async def told():
-            return [one.text for one in (await conditions.poll(world.store, 0, ["copies"])).values()]
+            return [one.text for one in await found(world.store, 0, "image-on-one-node")]
 
         def lead():
             return asyncio.create_task(ImageReplicator(world.store, lambda: holders, keep).run())

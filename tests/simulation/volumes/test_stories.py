@@ -5,11 +5,11 @@ import asyncio
 from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
-from flota.manager.controllers.notifications import conditions
 from flota.manager.metrics.volume_copies import CopyMetrics
 from flota.manager.volumes.users import writers_of_copies
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.volumes.stories import deploy, home, promote, with_volume
+from tests.unit.problems import support
 
 
 @with_volume("copies=2,every=5s", nodes=2)
@@ -19,7 +19,7 @@ async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(
 
     async def is_behind():
         metrics.poll()
-        found = await conditions.poll(world.store, world.clock.now(), ["copies"])
+        found = await support.found(world.store, world.clock.now(), "volume-copies-behind")
         assert registry.get_sample_value("flota_volume_copies_behind", {"volume": "data"}) == bool(found)
         return bool(found)
 

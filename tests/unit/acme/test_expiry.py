@@ -1,18 +1,15 @@
-"""Doctor and the metrics tell of the certificates that visitors depend on."""
+"""The problems and the metrics tell of the certificates that visitors depend on."""
 
 import time
 
 from prometheus_client import CollectorRegistry
 
-from flota.cli.doctor.certificates import expiry
-from flota.manager.clock import timestamp
-from flota.manager.controllers.acme.expiry import listed
 from flota.manager.metrics.certificates import CertificateMetrics
 from flota.manager.store import LocalProposer, Store
-from flota.v1.control_pb2 import ListRoutesResponse
 from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Secret, Service
 from tests.certificates import certificate_for
+from tests.unit.problems.support import found
 
 # Secret → host, and validity in days from now.
 CERTIFICATES = {
@@ -37,14 +34,10 @@ async def test_only_a_host_s_last_certificate_counts() -> None:
         await store.update(lambda tx, secret=secret: tx.create(secret))
         service.spec.routes.add(host=host.replace("*", "shop"))
     await store.update(lambda tx: tx.create(service))
-    answer = ListRoutesResponse()
-    for one in await listed(store, time.time()):
-        dates = {"valid_from": timestamp(one.begin), "expires_at": timestamp(one.end)}
-        answer.certificates.add(secret=one.secret, names=one.names, needed_for=one.needed_for, **dates)
-    said = [str(finding) for finding in expiry(answer.certificates, time.time())]
+    said = [one.text for one in await found(store, time.time(), "certificate-expires", "certificate-invalid")]
     expected = (
-        "last-year expired on", "over for over.org expired on", "late for late.org expires on",
-        "year for year.org expires on", "early for early.org is not valid before", "valid certificates: 2",
+        "last-year expired", "over for over.org expired", "late for late.org ends", "year for year.org ends",
+        "early for early.org is not valid before",
     )  # fmt: skip
     assert [sum(words in line for line in said) for words in expected] == [1] * len(said)
 

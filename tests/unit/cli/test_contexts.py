@@ -437,9 +437,11 @@ def test_status_says_what_needs_attention(swarm: Daemon, flota: Flota) -> None:
     assert done.lines[-1].endswith("service web has 0 of 1 replicas: exit code 3  → flota service ps web")
 
 
-def test_status_says_that_two_managers_are_worse_than_one(swarm: Daemon, flota: Flota) -> None:
+def test_status_advises_against_two_managers(swarm: Daemon, flota: Flota) -> None:
     swarm.run(swarm.cluster.add_node("m2", NodeRole.NODE_ROLE_MANAGER))
-    assert flota("status").lines[-1].endswith("neither may fail  → promote a third node, or demote one of them")
+    lines = flota("status").lines
+    assert lines[-3].startswith("i advice manager-count: the swarm has two managers")
+    assert lines[-1].endswith("Nothing needs attention.")
 
 
 def test_a_mistyped_name_gets_the_nearest_one(swarm: Daemon, flota: Flota) -> None:

@@ -15,8 +15,6 @@ from flota.cli.doctor.finding import Finding
 from flota.cli.doctor.machine import Machine
 from flota.cli.output import colours
 from flota.manager.bootstrap import first_identity
-from flota.v1.objects_pb2 import Cluster, FloatingAddress, ManagerStatus, Node, Task
-from flota.v1.types_pb2 import NodeRole, NodeState
 from tests.unit.cli.conftest import Flota, on_terminal
 from tests.unit.cli.daemon import Daemon
 
@@ -129,64 +127,6 @@ def test_a_certificate_that_is_not_renewed(tmp_path: Path) -> None:
     assert list(swarm.certificate(tmp_path / "nowhere", end)) == []
 
 
-def manager(
-    name: str, reachable: bool = True, state: "NodeState.ValueType" = NodeState.NODE_STATE_READY, problem: str = ""
-) -> Node:
-    made = Node(id=name, role=NodeRole.NODE_ROLE_MANAGER)
-    made.description.hostname = name
-    made.status.state = state
-    made.manager_status.trouble = problem
-    made.manager_status.reachability = (
-        ManagerStatus.REACHABILITY_REACHABLE if reachable else ManagerStatus.REACHABILITY_UNREACHABLE
-    )
-    return made
-
-
-@pytest.mark.parametrize(
-    ("nodes", "expected"),
-    [
-        ([manager("a"), manager("b"), manager("c")], []),
-        ([manager("a")], [("warning", "managers", "only one: if it fails, the swarm cannot be changed")]),
-        ([manager("a"), manager("b")], [("failure", "managers", "2 of 2 managers reachable: neither may fail")]),
-        ([manager("a"), manager("b"), manager("c"), manager("d")],
-         [("warning", "managers", "4 of 4 managers reachable; an even number is no safer than one less")]),
-        ([manager("a"), manager("b"), manager("c", False, NodeState.NODE_STATE_DOWN)],
-         [("warning", "nodes", "not ready: c"),
-          ("failure", "managers", "2 of 3 managers reachable: no other may fail")]),
-        ([manager("a"), *(manager(name, False, NodeState.NODE_STATE_DOWN) for name in "bc")],
-         [("warning", "nodes", "not ready: b, c"),
-          ("failure", "managers", "1 of 3 managers reachable: the quorum is lost")]),
-        ([manager("a"), manager("b"), manager("c", False, problem="Input/output error")],
-         [("failure", "managers", "c takes no part, its disk refuses: Input/output error"),
-          ("failure", "managers", "2 of 3 managers reachable: no other may fail")]),
-    ],
-)  # fmt: skip
-def test_managers_that_may_be_lost(nodes: list[Node], expected: list[tuple[str, str, str]]) -> None:
-    assert wrong(list(swarm.nodes_found(nodes))) == expected
-
-
-def test_a_floating_address_that_nobody_holds() -> None:
-    cluster = Cluster(floating_addresses=[FloatingAddress(address="10.0.0.9/24", node_id="a")])
-    assert list(swarm.floating_addresses(cluster, [manager("a")])) == []
-    cluster.spec.floating_addresses.append("10.0.0.9/24")
-    assert wrong(list(swarm.floating_addresses(cluster, [manager("a")]))) == []
-    lost = [manager("a", state=NodeState.NODE_STATE_DOWN), manager("b")]
-    assert wrong(list(swarm.floating_addresses(cluster, lost))) == [
-        ("failure", "floating addresses", "no node can hold 10.0.0.9/24")
-    ]
-
-
-def test_a_clock_that_is_ahead_is_seen_in_the_statuses() -> None:
-    def status(node: str, at: float, kept: float) -> Task:
-        task = Task(node_id=node)
-        task.status.timestamp.FromNanoseconds(int(at * 1e9))
-        task.meta.updated_at.FromNanoseconds(int(kept * 1e9))
-        return task
-
-    tasks = [status("w1", 110, 100.1), status("w1", 111, 150), status("w2", 100, 100.2), status("w2", 100, 900)]
-    assert [each.what for each in swarm.clocks(tasks, {"w1": "one"})] == ["node one is 10 s ahead of the leader"]
-
-
 def test_managers_that_cannot_be_reached(unused_tcp_port: int) -> None:
     (found,) = asyncio.run(swarm.managers_reached([f"127.0.0.1:{unused_tcp_port}"]))
     assert (found.verdict, found.area) == ("failure", "managers")
@@ -199,11 +139,14 @@ def test_the_command_asks_machine_daemon_and_swarm(
     monkeypatch.setattr(machine, "Machine", lambda: made_up(tmp_path / "root"))
     swarm.local.info.state_directory = str(tmp_path)
     swarm.local.info.managers.clear()
+    swarm.run(swarm.cluster.add_node("w1"))
+    flota("service", "create", "-d", "--name", "web", "busybox")
     done = flota("doctor")
     assert (done.status, done.err) == (0, "")
     assert "✓ versions  crun 1.8.1" in done.lines
-    assert "! managers  only one: if it fails, the swarm cannot be changed" in done.lines
-    assert "            → flota node promote two more nodes" in done.lines
+    assert "i managers  the swarm has only one manager: if it fails, nothing can be changed" in done.lines
+    assert "! services  service web has 0 of 1 replicas" in done.lines
+    assert "            → flota service ps web" in done.lines
     assert done.lines[-1].endswith("warnings") or done.lines[-1].endswith("warning")
     assert "\x1b[" not in done.out
     rows = json.loads(flota("doctor", "--format", "json").out)

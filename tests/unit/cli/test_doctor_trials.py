@@ -2,11 +2,11 @@
 
 import pytest
 
-from flota.cli.doctor import addresses, managers, network, subnets, swarm, trials
+from flota.cli.doctor import addresses, network, subnets, trials
 from flota.cli.doctor.report import report as print_report
 from flota.v1.checks_pb2 import CheckedPort, CheckedTrial, CheckedWay, NetworkReport
 from flota.v1.objects_pb2 import Cluster, ManagerStatus, Network, Node, Task
-from flota.v1.types_pb2 import NodeAvailability, NodeRole, NodeState
+from flota.v1.types_pb2 import NodeRole, NodeState
 
 NAMES = network.Names(nodes={"a": "m1", "b": "w1"}, networks={}, addresses={})
 
@@ -115,63 +115,9 @@ def test_subnets_before_and_after_renumbering() -> None:
     assert [one.verdict for one in subnets.subnets(Cluster(), [ingress], nodes, [])] == ["ok"]
 
 
-@pytest.mark.parametrize(
-    ("behind", "is_stuck"), [([3, 3, 3], True), ([3, 9, 20], True), ([9, 3, 3], False), ([0, 1, 1], False)]
-)
-def test_a_manager_that_does_not_catch_up(behind, is_stuck) -> None:
-    polls = [[node("m3")] for _ in behind]
-    for [one], count in zip(polls, behind, strict=True):
-        one.manager_status.behind = count
-    assert bool(list(managers.stuck(polls))) == is_stuck
-
-
-def test_an_unreachable_manager_and_an_unreachable_node_fail_although_the_quorum_is_safe() -> None:
-    nodes = [node(f"m{number}") for number in range(5)]
-    nodes[4].manager_status.reachability = ManagerStatus.REACHABILITY_UNREACHABLE
-    assert ("failure", "m4 stores nothing: the leader does not reach it") in said(swarm.nodes_found(nodes))
-    nodes[4].status.state = NodeState.NODE_STATE_DOWN
-    nodes[4].status.silent_since.seconds = 1
-    assert ("failure", "no longer heard by the managers: m4") in said(swarm.nodes_found(nodes))
-    nodes[4].spec.availability = NodeAvailability.NODE_AVAILABILITY_DRAIN
-    assert "failure" not in dict(said(swarm.nodes_found(nodes)))
-
-
 def test_an_earlier_leader_that_tries_nothing_is_never_well() -> None:
     [found] = trials.trials([NetworkReport(node_id="a"), NetworkReport(node_id="b")], NAMES, False)
     assert (found.verdict, found.advice) == ("warning", "upgrade flota on the leader")
-
-
-def test_only_nodes_that_became_unreachable_when_the_managers_moved_are_left_behind() -> None:
-    m1, m2, unreachable, left, long_dead = nodes = [node(name) for name in ("m1", "m2", "silent", "left", "long-dead")]
-    m1.manager_status.address, m1.description.moved_at = "192.0.2.9:2378", 1000
-    for one in (unreachable, left, long_dead):
-        one.status.state, one.status.since.seconds = NodeState.NODE_STATE_DOWN, 1006
-    unreachable.status.silent_since.seconds = 1000
-    long_dead.status.since.seconds = long_dead.status.silent_since.seconds = 5
-    assert not list(addresses.left_behind(nodes))
-    m2.description.moved_at = 1001
-    [found] = addresses.left_behind(nodes)
-    assert (found.what.rpartition(": ")[2], found.advice) == (
-        "silent",
-        "on each of them: flota swarm join 192.0.2.9:2378",
-    )
-
-
-@pytest.mark.parametrize(
-    ("told", "seen", "is_named"),
-    [
-        ("203.0.113.1", "203.0.113.1", False),
-        ("203.0.113.1", "10.0.0.2", False),
-        ("203.0.113.1", "203.0.113.9", True),
-        ("10.0.0.22", "10.0.0.2", True),
-    ],
-)
-def test_an_advertised_address_that_the_node_does_not_have(told, seen, is_named) -> None:
-    one = node("w1", seen)
-    one.description.data_path_address, one.description.reach.translated = told, True
-    assert [f"--advertise-addr {seen} " in found.advice for found in addresses.misadvertised([one])] == [
-        True
-    ] * is_named
 
 
 @pytest.mark.parametrize(("name", "used", "count"), [("bridge", (), 0), ("bridge", ("n",), 1), ("mine", (), 1)])

@@ -4,7 +4,6 @@ from contextlib import nullcontext
 
 import pytest
 
-from flota.cli.doctor.addresses import taken_back
 from flota.manager.clock import timestamp
 from flota.manager.dispatcher.identity.clones import (
     BACK_WITHIN,
@@ -16,6 +15,7 @@ from flota.manager.dispatcher.identity.clones import (
 )
 from flota.manager.dispatcher.session import Session
 from flota.rpc.errors import AlreadyExists, Unavailable
+from flota.specs.node_identity import displaced_data
 from flota.v1.dispatcher_pb2 import ReportCloneRequest
 from flota.v1.objects_pb2 import Node, NodeDescription
 from tests.unit.dispatcher.swarm import DISCONNECTED, DOWN, READY, UNKNOWN, Swarm
@@ -179,8 +179,7 @@ def test_no_former_machine_takes_the_node_from_one_that_a_user_has_confirmed() -
 def test_users_hear_of_the_data_on_a_displaced_clone(hardware: str, clones: list[str], hours: int, is_told) -> None:
     node = had(Machine("a", HOME, "x"))
     for hour, machine in ((1, ("b", HOME, "x")), (2, ("c", AWAY, hardware)), (5, ("d", HOME, "x"))):
-        assert not list(taken_back([node], hour * 3600))
+        assert not displaced_data(node, (), hour * 3600)
         gets(node, Machine(*machine), hour * 3600)
-    node.clones.extend(clones)
-    told = [one.what for one in taken_back([node], hours * 3600)]
-    assert [f"{AWAY} was w1 for 3 hours" in what for what in told] == [True] * is_told
+    told = displaced_data(node, clones, hours * 3600)
+    assert (f"{AWAY} was w1 from 1970-01-01 02:00 UTC until" in str(told)) == is_told

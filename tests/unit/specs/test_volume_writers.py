@@ -2,11 +2,9 @@
 
 import pytest
 
-from flota.cli.doctor.swarm import volumes_on_loss
 from flota.specs.errors import BadValue
 from flota.specs.syntax.mounts import parse_mount
 from flota.specs.volumes.writers import awaited_volume, is_made_to_stop_first
-from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
 from flota.v1.types_pb2 import OnLoss, UpdateConfig
 
@@ -42,11 +40,3 @@ def test_one_writer(mount: str, replicas: int, stops_first: bool, waits: bool) -
 def test_on_loss_is_checked(mount: str) -> None:
     with pytest.raises(BadValue, match="on-loss"):
         service(mount)
-
-
-def test_doctor_advises_a_swarm_of_an_earlier_release() -> None:
-    cluster, services = Cluster(), [Service(spec=service("source=data"))]
-    [finding] = volumes_on_loss(cluster, services)
-    assert "--volume-on-loss wait" in str(finding)
-    cluster.spec.volume_on_loss = OnLoss.ON_LOSS_WAIT
-    assert not list(volumes_on_loss(cluster, services))

@@ -1,0 +1,69 @@
+"""`flota problem`: acknowledges problems that `flota status` lists."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from flota.cli.groups import Command, Group, Lazy
+from flota.cli.session import Session, talks
+
+if TYPE_CHECKING:
+    from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
+
+_LAZY = {
+    "ack": Lazy("flota.cli.commands.problem", "ack", "Acknowledge a known problem for a time"),
+    "unack": Lazy("flota.cli.commands.problem", "unack", "Withdraw an acknowledgement"),
+}
+
+
+@click.group(cls=Group, lazy=_LAZY)
+def problem() -> None:
+    """Acknowledge the problems that flota status lists."""
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "flota problem ack --for 2d --reason 'new disk ordered' node-down w3",
+        "flota problem ack --for 365d --reason 'Prometheus alerts us' no-notifier",
+    ],
+)
+@click.option("--for", "duration", required=True, metavar="DURATION", help="How long: 30m, 12h, 7d.")
+@click.option("--reason", required=True, metavar="TEXT", help="Why; shown with the problem and in the audit log.")
+@click.argument("code")
+@click.argument("name", default="")
+@talks
+async def ack(session: Session, code: str, name: str, duration: str, reason: str) -> None:
+    """Acknowledge the problems with this CODE, or only those of the object NAME.
+
+    An acknowledged problem stays listed, but raises no alarm. The acknowledgement ends early when the problem clears
+    or gets worse.
+    """
+    from flota.cli.failures import BadFlag
+    from flota.specs.errors import BadValue
+    from flota.specs.syntax.units import duration_message, parse_duration
+    from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
+
+    try:
+        lasts = duration_message(parse_duration(duration, days=True))
+    except BadValue as error:
+        raise BadFlag(error.of("--for")) from None
+    await _send(session, AcknowledgeProblemsRequest(code=code, name=name, duration=lasts, reason=reason))
+
+
+@click.command(cls=Command, examples=["flota problem unack node-down w3"])
+@click.argument("code")
+@click.argument("name", default="")
+@talks
+async def unack(session: Session, code: str, name: str) -> None:
+    """Withdraw the acknowledgement of the problems with this CODE, or only of those of the object NAME."""
+    from flota.v1.problems_pb2 import AcknowledgeProblemsRequest
+
+    await _send(session, AcknowledgeProblemsRequest(code=code, name=name))
+
+
+async def _send(session: Session, request: AcknowledgeProblemsRequest) -> None:
+    for changed in (await session.control.AcknowledgeProblems(request)).problems:
+        click.echo(changed.text)

@@ -1,0 +1,57 @@
+"""Shows the leader's list of problems as findings of `doctor`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from flota.cli.doctor.finding import Finding, Verdict, ok, untried
+from flota.cli.output.problems import acknowledgement_line
+from flota.client.problems import EARLIER_RELEASE, list_problems
+from flota.specs.problems import is_advice, severity_word
+from flota.v1.control_pb2 import ListNodesRequest
+from flota.v1.objects_pb2 import ManagerStatus
+from flota.v1.problems_pb2 import Problem
+from flota.v1.types_pb2 import NodeRole, NodeState
+
+if TYPE_CHECKING:
+    from flota.cli.session import Session
+
+# The area of a finding, by the first word of the problem's code. Other codes have their topic as the area.
+_AREAS = {
+    "node": "nodes",
+    "manager": "managers",
+    "service": "services",
+    "volume": "volumes",
+    "backup": "backups",
+    "floating": "floating addresses",
+    **dict.fromkeys(("route", "proxy", "certificate"), "front door"),
+}
+
+
+async def swarm_problems(session: Session) -> list[Finding]:
+    """Raises gRPC's error."""
+    nodes = (await session.control.ListNodes(ListNodesRequest())).nodes
+    managers = [node.manager_status for node in nodes if node.role == NodeRole.NODE_ROLE_MANAGER]
+    found = []
+    if all(node.status.state == NodeState.NODE_STATE_READY for node in nodes):
+        found.append(ok("nodes", f"{len(nodes)} ready"))
+    if all(one.reachability == ManagerStatus.REACHABILITY_REACHABLE for one in managers):
+        found.append(ok("managers", f"{len(managers)} of {len(managers)} managers reachable"))
+    return [*found, *map(finding_of, await list_problems(session))]
+
+
+def finding_of(problem: Problem) -> Finding:
+    area = _AREAS.get(problem.code.partition("-")[0], problem.topic)
+    if problem.code == EARLIER_RELEASE:
+        return untried(area, problem.text, problem.fix)
+    acknowledged = acknowledgement_line(problem)
+    text = f"{problem.text} ({acknowledged})" if acknowledged else problem.text
+    return Finding(area, _verdict(problem), text, problem.fix, code=problem.code)
+
+
+def _verdict(problem: Problem) -> Verdict:
+    if is_advice(problem):
+        return "ok"
+    # Every service lacks tasks while it starts.
+    is_expected = problem.HasField("acknowledgement") or (problem.pending and problem.kind == "service")
+    return "failure" if severity_word(problem) == "critical" and not is_expected else "warning"

@@ -1,0 +1,46 @@
+"""Problems as lines of text and as data, for `status`, `problem` and `service explain`."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from flota.client.human import duration_in_words, seconds_of
+from flota.specs.problems import is_advice, severity_word, state_word
+from flota.v1.problems_pb2 import Problem
+
+
+def problem_line(problem: Problem) -> str:
+    """Severity, code and age, then the text and the fix."""
+    notes = [f"{severity_word(problem)} {problem.code}"]
+    if problem.HasField("since") and not is_advice(problem):
+        notes.append(duration_in_words(max(0.0, time.time() - seconds_of(problem.since))).lower())
+    notes += ["pending"] * problem.pending
+    return f"{', '.join(notes)}: {problem.text}  → {problem.fix}"
+
+
+def acknowledgement_line(problem: Problem) -> str:
+    """Empty unless the problem is acknowledged."""
+    if not problem.HasField("acknowledgement"):
+        return ""
+    given = problem.acknowledgement
+    return f"acknowledged by {given.by} until {given.until.ToDatetime():%Y-%m-%d %H:%M} UTC: {given.reason}"
+
+
+def problem_data(problem: Problem) -> dict[str, Any]:
+    """For `--format`."""
+    given = problem.acknowledgement
+    acknowledged = {"By": given.by, "Until": given.until.ToJsonString(), "Reason": given.reason}
+    return {
+        "What": problem.text,
+        "Advice": problem.fix,
+        "Code": problem.code,
+        "Severity": severity_word(problem),
+        "State": state_word(problem),
+        "Topic": problem.topic,
+        "Kind": problem.kind,
+        "Name": problem.name,
+        "Stack": problem.stack,
+        "Since": problem.since.ToJsonString() if problem.HasField("since") else None,
+        "Acknowledged": acknowledged if problem.HasField("acknowledgement") else None,
+    }

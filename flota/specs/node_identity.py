@@ -1,0 +1,58 @@
+"""Describes clones and shared hostnames, for the list of problems and `node ls`. Pure."""
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from flota.v1.objects_pb2 import Node
+
+# Seconds for which a displaced machine is reported although it is switched off.
+_REPORTED_FOR = 24 * 3600
+
+
+class Conflict(NamedTuple):
+    """What is wrong, and how to fix it."""
+
+    text: str
+    fix: str
+
+
+def conflicts(nodes: Iterable[Node], now: float) -> Iterator[Conflict]:
+    """All conflicts among nodes as the leader lists them."""
+    by_name: dict[str, list[Node]] = {}
+    for node in nodes:
+        by_name.setdefault(node.description.hostname, []).append(node)
+        yield from (refused_clone(node, address) for address in node.clones)
+        if found := displaced_data(node, node.clones, now):
+            yield found
+    yield from (shared_hostname(same) for name, same in sorted(by_name.items()) if name and len(same) > 1)
+
+
+def refused_clone(node: Node, address: str) -> Conflict:
+    return Conflict(
+        f"the machine at {address} is a clone of {node.description.hostname or node.id}, and was refused",
+        "on the clone: change its hostname, restart flota, run flota swarm leave, and join as a new node",
+    )
+
+
+def displaced_data(node: Node, clones: Sequence[str], now: float) -> Conflict | None:
+    """Whether the node's newest data may be on a clone that acted as the node until the original returned."""
+    other = node.displaced_machine
+    # Otherwise it may have been the same machine at another address.
+    is_another = bool(clones) or other.hardware_id not in ("", node.description.hardware_id)
+    if other.data_path_address not in clones and not (is_another and now < other.lost_at.seconds + _REPORTED_FOR):
+        return None
+    since = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(other.got_at.seconds))
+    return Conflict(
+        f"the machine at {other.data_path_address} was {node.description.hostname or node.id} from {since} "
+        "until the original returned: what tasks wrote to volumes meanwhile is only there",
+        "copy it from there; or switch the original off, and run flota swarm join MANAGER there",
+    )
+
+
+def shared_hostname(nodes: Sequence[Node]) -> Conflict:
+    name = nodes[0].description.hostname
+    return Conflict(
+        f"the hostname {name} is ambiguous: nodes {', '.join(node.id for node in nodes)} have it",
+        f"if one machine has replaced the other: flota node replace {name}; else rename one, restart flota",
+    )

@@ -1,0 +1,61 @@
+"""Lists and acknowledges problems."""
+
+from functools import cached_property
+from typing import Any
+
+from flota.manager.access.permissions import is_admin
+from flota.manager.control.base import ControlBase
+from flota.manager.operations import acknowledgements
+from flota.manager.problems.catalogue import CODES
+from flota.manager.problems.loop import Problems
+from flota.manager.problems.model import Facts
+from flota.rpc.auth.callers import current_caller
+from flota.rpc.errors import InvalidArgument, NotFound
+from flota.rpc.staleness import AS_ASKED, why_stale
+from flota.specs.errors import did_you_mean
+from flota.specs.problems import is_advice, may_see, no_leader
+from flota.v1.control_pb2 import ListProblemsRequest, ListProblemsResponse
+from flota.v1.problems_pb2 import AcknowledgeProblemsRequest, AcknowledgeProblemsResponse, Problem
+
+
+class ProblemCalls(ControlBase):
+    """The calls about problems."""
+
+    @cached_property
+    def problems(self) -> Problems:
+        """A manager process replaces this default with the instance that its leader runs."""
+        return Problems(self._store, self._clock, Facts(members=self._members, clones=self._clones))
+
+    async def ListProblems(self, request: ListProblemsRequest, context: Any) -> ListProblemsResponse:
+        """Without a quorum, the list begins with `no-leader` and comes from this manager's own state."""
+        problems = await self._visible_problems()
+        if request.detailed:
+            stale = why_stale()
+            first = [no_leader(stale)] if stale not in ("", AS_ASKED) else []
+            return ListProblemsResponse(is_detailed=True, detailed=[*first, *problems])
+        answer = ListProblemsResponse()
+        for one in problems:
+            if not is_advice(one):
+                answer.problems.add(topic=one.topic, subject=one.id.partition("/")[2], text=one.text)
+        return answer
+
+    async def AcknowledgeProblems(
+        self, request: AcknowledgeProblemsRequest, context: Any
+    ) -> AcknowledgeProblemsResponse:
+        """Raises InvalidArgument, NotFound, PermissionDenied, FailedPrecondition."""
+        code, name = request.code[:100], request.name
+        if code not in CODES:
+            raise InvalidArgument.of("code", code, f"`flota status` shows the codes{did_you_mean(code, CODES)}")
+        acknowledgements.check_request(request)
+        of_code = [one for one in await self._visible_problems() if one.code == code]
+        if not (chosen := [one for one in of_code if name in ("", one.name)]):
+            hint = f" of {name[:100]}{did_you_mean(name[:100], [one.name for one in of_code])}" if name else ""
+            raise NotFound(f"there is no problem {code}{hint}")
+        changed = await self._operate(lambda tx, op: acknowledgements.acknowledge(tx, op, chosen, request))
+        return AcknowledgeProblemsResponse(problems=changed)
+
+    async def _visible_problems(self) -> list[Problem]:
+        await self._fresh()
+        caller = current_caller()
+        listed = await self.problems.current()
+        return [one for one in listed.problems if may_see(one, caller.user, is_admin(caller))]

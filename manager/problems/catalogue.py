@@ -1,0 +1,22 @@
+"""Collects the codes and rules of all modules in rules/."""
+
+from importlib import import_module
+from pkgutil import iter_modules
+from typing import TypeVar
+
+from flota.manager.problems import rules
+from flota.manager.problems.model import Code, NodeRule, ServiceRule, SwarmRule
+
+T = TypeVar("T")
+_MODULES = [import_module(f"{rules.__name__}.{found.name}") for found in iter_modules(rules.__path__)]
+
+
+def _defined(kind: type[T]) -> list[T]:
+    """A value that one module imports from another is listed once."""
+    values = (value for module in _MODULES for value in vars(module).values())
+    return list(dict.fromkeys(value for value in values if isinstance(value, kind)))
+
+
+ALL_CODES = _defined(Code)
+CODES = {code.name: code for code in ALL_CODES}
+SERVICE_RULES, NODE_RULES, SWARM_RULES = _defined(ServiceRule), _defined(NodeRule), _defined(SwarmRule)

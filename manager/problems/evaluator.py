@@ -1,0 +1,139 @@
+"""Runs the rules incrementally, and caches their findings.
+
+Only what an event has touched is evaluated again. A sweep covers the rest a few objects at a time, so that rules which
+depend on the time, or on other objects, catch up. An idle swarm therefore costs the same whatever its size.
+"""
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import Generic, TypeVar
+
+import structlog
+
+from flota.manager.problems import catalogue
+from flota.manager.problems.model import Finding, Findings, SwarmRule, View, each
+from flota.manager.problems.rules.checks import failed_check
+from flota.manager.store import Event
+from flota.manager.store.tables import Reader
+from flota.v1.objects_pb2 import Node, Service, Task
+
+M = TypeVar("M", Node, Service)
+_log = structlog.get_logger("problems")
+# The sweep evaluates SWEEP_BATCH services and as many nodes every SWEEP_INTERVAL seconds.
+SWEEP_INTERVAL, SWEEP_BATCH = 5.0, 100
+# Objects and tasks that are read before other tasks of the event loop may run.
+_MAX_STEP = 200
+
+
+class _PerObject(Generic[M]):
+    """The findings of the rules for one kind of object."""
+
+    def __init__(self, checks: Sequence[Callable[[View, M], Findings]]) -> None:
+        self.checks: Sequence[Callable[[View, M], Findings]] = checks
+        # By the object's id; objects without findings are omitted.
+        self.findings: dict[str, list[Finding]] = {}
+        self.dirty: set[str] = set()
+        self._unswept: deque[str] = deque()
+
+    def sweep(self, table: Reader[M]) -> None:
+        if not self._unswept:
+            self._unswept.extend(thing.id for thing in table)
+        self.dirty.update(self._unswept.popleft() for _ in range(min(SWEEP_BATCH, len(self._unswept))))
+
+
+class Evaluator:
+    """Call `note` with every event of the store, then `evaluate`. The first evaluation covers everything."""
+
+    def __init__(self) -> None:
+        self._services = _PerObject[Service]([rule.check for rule in catalogue.SERVICE_RULES])
+        self._nodes = _PerObject[Node]([rule.check for rule in catalogue.NODE_RULES])
+        self._swarm: dict[SwarmRule, list[Finding]] = {}
+        # For each swarm rule: when it last ran, and how many events of its kinds there had been.
+        self._last_run: dict[SwarmRule, tuple[float, int]] = {}
+        self._events = Counter[str]()
+        self._changed_nodes: set[str] = set()
+        self._swept_at: float | None = None
+        self._logged: set[object] = set()
+        # Rises whenever the findings change.
+        self.version = 0
+
+    def note(self, events: Iterable[Event]) -> None:
+        for event in events:
+            self._events[event.word] += 1
+            thing = event.object
+            if isinstance(thing, Task):
+                self._services.dirty.add(thing.service_id)
+                if thing.node_id in self._nodes.findings:
+                    self._nodes.dirty.add(thing.node_id)
+            elif isinstance(thing, Service):
+                self._services.dirty.add(thing.id)
+            elif isinstance(thing, Node):
+                self._nodes.dirty.add(thing.id)
+                self._changed_nodes.add(thing.id)
+
+    def findings(self) -> dict[str, Finding]:
+        """All current findings, by id."""
+        groups = (*self._services.findings.values(), *self._nodes.findings.values(), *self._swarm.values())
+        return {finding.id: finding for group in groups for finding in group}
+
+    async def evaluate(self, view: View) -> None:
+        """Bring the findings up to date. If it is cancelled, the next call finishes the work."""
+        store = view.store
+        if self._swept_at is None:
+            self._services.dirty.update(service.id for service in store.services)
+            self._nodes.dirty.update(node.id for node in store.nodes)
+            self._swept_at = view.now
+        elif abs(view.now - self._swept_at) >= SWEEP_INTERVAL:
+            self._services.sweep(store.services)
+            self._nodes.sweep(store.nodes)
+            self._swept_at = view.now
+        async for node_id in each(list(self._changed_nodes)):
+            self._changed_nodes.discard(node_id)
+            self._services.dirty.update(task.service_id for task in store.tasks.by("node", node_id))
+        await self._evaluate_objects(view, self._nodes, store.nodes, "node")
+        await self._evaluate_objects(view, self._services, store.services, "service")
+        for rule in catalogue.SWARM_RULES:
+            await self._evaluate_swarm(view, rule)
+
+    async def _evaluate_objects(self, view: View, cache: _PerObject[M], table: Reader[M], task_index: str) -> None:
+        work = 0
+        for id in sorted(cache.dirty):
+            cache.dirty.discard(id)
+            found: list[Finding] = []
+            if (thing := table.get(id)) is not None:
+                for check in cache.checks:
+                    try:
+                        found += check(view, thing)
+                    except Exception as error:  # noqa: BLE001 - it becomes a problem
+                        found.append(self._failed(check, error))
+            if found != cache.findings.get(id, []):
+                self.version += 1
+                cache.findings[id] = found
+                if not found:
+                    del cache.findings[id]
+            work += 1 + view.store.tasks.count(task_index, id)
+            if work >= _MAX_STEP:
+                work = 0
+                await asyncio.sleep(0)
+
+    async def _evaluate_swarm(self, view: View, rule: SwarmRule) -> None:
+        events = sum(self._events[kind] for kind in rule.kinds)
+        if (last := self._last_run.get(rule)) and last[1] == events and abs(view.now - last[0]) < rule.every:
+            return
+        try:
+            result = rule.check(view)
+            found = [one async for one in (result if isinstance(result, AsyncIterator) else each(result))]
+        except Exception as error:  # noqa: BLE001 - it becomes a problem
+            found = [self._failed(rule.check, error)]
+        self._last_run[rule] = view.now, events
+        if found != self._swarm.get(rule, []):
+            self.version += 1
+            self._swarm[rule] = found
+
+    def _failed(self, check: Callable[..., object], error: Exception) -> Finding:
+        """A defect in one rule must neither hide the findings of the others nor pass for good health."""
+        if check not in self._logged:
+            self._logged.add(check)
+            _log.error("a problem rule failed", rule=check.__name__, exc_info=error)
+        return failed_check(check.__name__, error)

@@ -1,0 +1,162 @@
+"""The leader's loop that keeps the list of problems, and stores those that last."""
+
+import asyncio
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+
+from flota.manager.clock import Clock
+from flota.manager.problems.evaluator import SWEEP_INTERVAL, Evaluator
+from flota.manager.problems.model import Facts, Undecided, View, each
+from flota.manager.problems.tracker import Tracker
+from flota.manager.store import Event, Store, StoreError, Transaction
+from flota.manager.store.schema import KINDS
+from flota.manager.watch_loop import WatchLoop
+from flota.rpc.errors import FlotaError
+from flota.specs.problems import urgency
+from flota.v1 import features
+from flota.v1.problems_pb2 import Problem
+
+_log = structlog.get_logger("problems")
+# The pause between two evaluations is one second for every so many services and nodes, and at least one second.
+_OBJECTS_PER_SECOND = 1000
+
+
+@dataclass(frozen=True)
+class ProblemList:
+    """The problems at one moment, the most urgent first."""
+
+    problems: tuple[Problem, ...] = ()
+    # Ids of the problems that cannot be judged now, whether they are listed or not.
+    undecided: frozenset[str] = frozenset()
+
+
+class _State:
+    """The findings and the list of one term."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.evaluator = Evaluator()
+        self.tracker = Tracker(store.problems)
+        # None until the first evaluation has finished.
+        self.list: ProblemList | None = None
+        self.records_changed = self.needs_storing = False
+        self.next_change = math.inf
+        self._version, self._listed_at = -1, 0.0
+
+    async def refresh(self, view: View) -> ProblemList:
+        await self.evaluator.evaluate(view)
+        is_unchanged = self._version == self.evaluator.version and not self.records_changed
+        if self.list is not None and is_unchanged and self._listed_at <= view.now < self.next_change:
+            return self.list
+        self._version, self.records_changed = -1, False
+        findings, records = self.evaluator.findings(), self._store.problems
+        self.tracker.advance(findings, view.now)
+        listed = [problem async for problem in each(self.tracker.listed(records, view.now))]
+        undecided = frozenset(id for id, finding in findings.items() if isinstance(finding, Undecided))
+        if (new := ProblemList(tuple(sorted(listed, key=urgency)), undecided)) != self.list or self.list is None:
+            self.list = new
+        self.next_change = self.tracker.next_change(records, view.now)
+        self._version, self._listed_at, self.needs_storing = self.evaluator.version, view.now, True
+        return self.list
+
+
+class Problems(WatchLoop):
+    """Keeps the list while it runs. On a manager that does not lead, `current` evaluates all rules on demand."""
+
+    name = "problems"
+    kinds = tuple(word for word in KINDS if word != "audit_page")
+
+    def __init__(self, store: Store, clock: Clock, facts: Facts | None = None) -> None:
+        super().__init__(store, clock)
+        self._facts = facts or Facts()
+        self._state = _State(store)
+        self._lock = asyncio.Lock()
+        self._published = asyncio.Event()
+        self._has_events, self._ran_at = True, 0.0
+
+    @property
+    def latest(self) -> ProblemList | None:
+        """The list as last evaluated; None unless this manager leads. Safe to read from any thread."""
+        return self._state.list if self._changes is not None else None
+
+    async def current(self) -> ProblemList:
+        """The list. In a large swarm it may be a few seconds old, so that frequent callers cannot load the leader."""
+        if not self.catch_up():
+            return await _State(self._store).refresh(self._view())
+        if (latest := self.latest) is not None and self._pause() > 1 and not self._state.records_changed:
+            return latest
+        return await self._refresh()
+
+    async def changed(self, known: ProblemList) -> ProblemList:
+        """Wait until the leader has another list than `known`."""
+        while (latest := self.latest) is None or latest is known:
+            await self._published.wait()
+        return latest
+
+    def _begin(self) -> Iterator[None]:
+        self._state, self._has_events = _State(self._store), True
+        yield
+
+    def _note(self, events: Iterable[Event]) -> None:
+        events = list(events)
+        self._state.evaluator.note(events)
+        self._state.records_changed |= any(event.word == "problem" for event in events)
+        self._has_events |= bool(events)
+
+    def _is_due(self) -> bool:
+        return self._has_events or not self._ran_at <= self._clock.now() < self._wake_at()
+
+    def _wake_at(self) -> float:
+        return min(self._ran_at + SWEEP_INTERVAL, self._state.next_change)
+
+    async def _round(self) -> float:
+        self._has_events, self._ran_at = False, self._clock.now()
+        await self._refresh()
+        # While a manager of an earlier release is left, start times are kept only in memory.
+        if features.supports(self._store.cluster, features.PROBLEM_LIST) and self._state.needs_storing:
+            await self._store_records()
+        return self._pause()
+
+    async def _refresh(self) -> ProblemList:
+        async with self._lock:
+            before = self._state.list
+            if (found := await self._state.refresh(self._view())) is not before:
+                self._published.set()
+                self._published = asyncio.Event()
+            return found
+
+    async def _store_records(self) -> None:
+        state, records = self._state, self._store.problems
+        state.needs_storing = False
+        changes = [partial(_put, new) async for new in each(state.tracker.unstored(records, self._clock.now()))]
+        changes += [partial(_remove, old.id) for old in records if state.tracker.is_resolved(old.id)]
+        try:
+            await self._store.batch(changes)
+        except (StoreError, FlotaError) as error:
+            state.needs_storing = True
+            _log.info("cannot store the problems yet", reason=str(error))
+
+    def _view(self) -> View:
+        return View(self._store, self._clock.now(), self._facts)
+
+    def _pause(self) -> float:
+        return max(1.0, (len(self._store.services) + len(self._store.nodes)) / _OBJECTS_PER_SECOND)
+
+
+def _put(record: Problem, tx: Transaction) -> None:
+    """A record of the same episode stays: a user may have acknowledged the problem meanwhile."""
+    stored = tx.problems.get(record.id)
+    if stored is None:
+        tx.create(record)
+    elif stored.episode != record.episode:
+        record.meta.CopyFrom(stored.meta)
+        tx.update(record)
+
+
+def _remove(id: str, tx: Transaction) -> None:
+    if (stored := tx.problems.get(id)) is not None:
+        tx.remove(stored)

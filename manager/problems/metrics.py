@@ -1,0 +1,32 @@
+"""Exposes the list of problems to Prometheus."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
+
+from flota.manager.problems.loop import Problems
+from flota.specs.problems import severity_word, state_word
+
+
+class ProblemMetrics(Collector):
+    """Only the leader has series."""
+
+    def __init__(self, problems: Problems) -> None:
+        self._problems = problems
+
+    # Read by the generator of the reference page.
+    _labelnames = ("code", "severity", "state", "kind", "name", "stack")
+
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        text = "Problems that `flota status` lists; on the leader only. The state is active, pending or acknowledged."
+        family = GaugeMetricFamily("flota_problems", text, labels=self._labelnames)
+        latest = self._problems.latest
+        counts = Counter(
+            (one.code, severity_word(one), state_word(one), one.kind, one.name, one.stack)
+            for one in (latest.problems if latest is not None else ())
+        )
+        for labels, count in counts.items():
+            family.add_metric(labels, count)
+        yield family

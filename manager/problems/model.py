@@ -1,0 +1,189 @@
+"""The building blocks of a rule: codes, subjects, the view that a rule reads, and the decorators that declare it.
+
+A rule is a pure function that yields a `Problem` for as long as something is wrong. It keeps no state: start times,
+delays and acknowledgements are handled by tracker.py.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from flota.manager.raft.interface import MemberStatus
+from flota.manager.store import Store
+from flota.specs.ownership import STACK
+from flota.v1.objects_pb2 import Node, Service
+from flota.v1.problems_pb2 import Problem
+
+T = TypeVar("T")
+ADVICE, WARNING, CRITICAL = Problem.SEVERITY_ADVICE, Problem.SEVERITY_WARNING, Problem.SEVERITY_CRITICAL
+MAX_TEXT_LENGTH = 600
+# Items that `each` yields before it lets other tasks run.
+_BATCH = 50
+
+
+@dataclass(frozen=True)
+class Facts:
+    """What the leader knows only in memory. Each field must be cheap to call."""
+
+    members: Callable[[], Sequence[MemberStatus]] = tuple
+    # The addresses of the refused clones of a node, by the node's id.
+    clones: Callable[[str], Sequence[str]] = lambda _: ()
+
+
+@dataclass(frozen=True)
+class View:
+    """Everything that a rule may read."""
+
+    store: Store
+    # Wall time in seconds.
+    now: float
+    facts: Facts = field(default_factory=Facts)
+
+
+@dataclass(frozen=True)
+class Subject:
+    """The object of a problem. Nodes and services are converted by `Subject.of`."""
+
+    kind: str
+    name: str
+    # Needed if the name is not unique within the kind, or may change.
+    id: str = ""
+    stack: str = ""
+    muted: bool = False
+
+    @classmethod
+    def of(cls, thing: "Subject | Node | Service") -> "Subject":
+        if isinstance(thing, Node):
+            return cls("node", node_name(thing), thing.id)
+        if isinstance(thing, Service):
+            annotations = thing.spec.annotations
+            return cls("service", annotations.name, thing.id, annotations.labels.get(STACK, ""), thing.spec.muted)
+        return thing
+
+
+SWARM = Subject("swarm", "swarm")
+
+
+@dataclass(frozen=True)
+class Undecided:
+    """The rule cannot judge this problem now. If it is active it stays so, and nothing new is reported."""
+
+    id: str
+
+
+@dataclass(frozen=True)
+class Code:
+    """One kind of problem. Its name is public: never rename or reuse it."""
+
+    name: str
+    topic: str
+    # The usual severity; `meaning` says when a rule chooses another one.
+    severity: "Problem.Severity.ValueType"
+    # For the reference page, in Markdown: when the problem is listed, and what to do about it.
+    meaning: str
+    remedy: str
+    # Seconds for which the condition must hold before it is listed.
+    grace: float = 0.0
+    # Further seconds for which it is listed as pending.
+    delay: float = 0.0
+    admin_only: bool = False
+    # The id omits the code. Notifiers of release 0.2.0 have stored their alerts under such ids.
+    short_id: bool = False
+
+    def problem(
+        self,
+        thing: Subject | Node | Service,
+        text: str,
+        fix: str,
+        *,
+        part: str = "",
+        severity: "Problem.Severity.ValueType | None" = None,
+        episode: str = "",
+    ) -> Problem:
+        """Build a problem of `thing`. `part` distinguishes several problems with the same code and object."""
+        subject = Subject.of(thing)
+        return Problem(
+            id=self._id(subject, part),
+            code=self.name,
+            topic=self.topic,
+            severity=severity or self.severity,
+            kind=subject.kind,
+            name=subject.name,
+            stack=subject.stack,
+            muted=subject.muted,
+            admin_only=self.admin_only,
+            text=_one_line(text),
+            fix=_one_line(fix),
+            episode=episode,
+        )
+
+    def undecided(self, thing: Subject | Node | Service, part: str = "") -> Undecided:
+        return Undecided(self._id(Subject.of(thing), part))
+
+    def _id(self, subject: Subject, part: str) -> str:
+        words = (subject.id or subject.name, "" if self.short_id else self.name, part)
+        return f"{self.topic}/{' '.join(filter(None, words))}"
+
+
+Finding = Problem | Undecided
+Findings = Iterator[Finding]
+AsyncFindings = AsyncIterator[Finding]
+SwarmCheck = Callable[[View], Findings | AsyncFindings]
+
+
+@dataclass(frozen=True)
+class ServiceRule:
+    """Runs for a service when it, one of its tasks or one of their nodes changes, and in the periodic sweep."""
+
+    check: Callable[[View, Service], Findings]
+
+
+@dataclass(frozen=True)
+class NodeRule:
+    """Runs for a node when it changes, and in the periodic sweep."""
+
+    check: Callable[[View, Node], Findings]
+
+
+@dataclass(frozen=True)
+class SwarmRule:
+    """Runs when an object of one of `kinds` changes, and after `every` seconds."""
+
+    check: SwarmCheck
+    kinds: tuple[str, ...]
+    every: float
+
+
+each_service, each_node = ServiceRule, NodeRule
+
+
+def whole_swarm(*kinds: str, every: float = 60.0) -> Callable[[SwarmCheck], SwarmRule]:
+    """Declare a rule that runs once for the swarm. A rule that reads `Facts` needs `every=0`."""
+    return lambda check: SwarmRule(check, kinds, every)
+
+
+async def each(things: Iterable[T]) -> AsyncIterator[T]:
+    """Iterate over a large table without blocking the event loop, which carries Raft's heartbeats."""
+    for number, thing in enumerate(things, 1):
+        yield thing
+        if number % _BATCH == 0:
+            await asyncio.sleep(0)
+
+
+def node_name(node: Node) -> str:
+    return node.description.hostname or node.id
+
+
+def utc(at: float) -> str:
+    """Format wall time for the text of a problem."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(at))
+
+
+def _one_line(text: str) -> str:
+    """Texts quote error messages of tasks and nodes, which may be long and contain control characters."""
+    line = " ".join(text.split())
+    if not line.isprintable():
+        line = "".join(filter(str.isprintable, line))
+    return line if len(line) <= MAX_TEXT_LENGTH else f"{line[: MAX_TEXT_LENGTH - 1]}…"

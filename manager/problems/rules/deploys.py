@@ -1,0 +1,98 @@
+"""Problems of updates and of deploys from git that have failed or are paused."""
+
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.update.update_status import is_paused, is_under_way
+from flota.manager.problems.model import WARNING, Code, Findings, Subject, View, each_service, whole_swarm
+from flota.specs.git_sync import short
+from flota.specs.ownership import STACK
+from flota.v1.objects_pb2 import Service
+from flota.v1.types_pb2 import UpdateStatus
+
+_OUTCOMES = {
+    UpdateStatus.STATE_PAUSED: "has failed and is paused",
+    UpdateStatus.STATE_ROLLBACK_STARTED: "was rolled back",
+    UpdateStatus.STATE_ROLLBACK_COMPLETED: "was rolled back",
+    UpdateStatus.STATE_ROLLBACK_PAUSED: "has failed, and its rollback is paused",
+}
+
+UPDATE_FAILED = Code(
+    "update-failed",
+    "deploy",
+    WARNING,
+    meaning="The last update of a service has failed, and was paused or rolled back. A rollback by hand is no failure.",
+    remedy="`flota service explain SERVICE` shows the cause. The problem clears when a later update completes.",
+    short_id=True,
+)
+UPDATE_PAUSED = Code(
+    "update-paused",
+    "deploy",
+    WARNING,
+    meaning="A user has paused an update, so the service may run two versions.",
+    remedy="Run `flota service resume SERVICE` or `flota service rollback SERVICE`.",
+    delay=60,
+)
+COMMIT_FAILED = Code(
+    "commit-failed",
+    "deploy",
+    WARNING,
+    meaning="The newest commit of a stack that follows a repository could not be built or deployed.",
+    remedy="Push a commit that works. `flota stack ls` shows which commit runs.",
+    short_id=True,
+)
+SOURCE_UNREADABLE = Code(
+    "source-unreadable",
+    "deploy",
+    WARNING,
+    meaning="The leader cannot read the repository that a stack follows, or the image that a service follows. New "
+    "versions are not deployed.",
+    remedy="Check the address and the credentials. The leader keeps trying.",
+    delay=900,
+    short_id=True,
+)
+
+
+@each_service
+def updates(view: View, service: Service) -> Findings:
+    if not service.HasField("update_status"):
+        return
+    status, name = service.update_status, service.spec.annotations.name
+    if status.failure and _belongs_to_commit(view, service):
+        yield UPDATE_FAILED.undecided(service)
+    elif status.failure and (outcome := _OUTCOMES.get(status.state)):
+        text = f"the update of service {name} {outcome}: {status.failure}"
+        episode = f"{status.failed_task_id or status.failure[:100]} {outcome}"
+        yield UPDATE_FAILED.problem(service, text, f"flota service explain {name}", episode=episode)
+    elif is_under_way(service):
+        yield UPDATE_FAILED.undecided(service)
+    elif is_paused(service):
+        yield UPDATE_PAUSED.problem(service, f"the update of service {name} is paused", f"flota service resume {name}")
+
+
+def _belongs_to_commit(view: View, service: Service) -> bool:
+    """Whether the update is part of a deploy from git. Its failure is then reported once, for the commit."""
+    stack = view.store.followed_stacks.by_name(service.spec.annotations.labels.get(STACK, ""))
+    if stack is None:
+        return False
+    return bool(stack.status.run.id) or 0 < seconds(service.update_status.started_at) <= seconds(stack.status.failed_at)
+
+
+@each_service
+def followed_images(view: View, service: Service) -> Findings:
+    if service.spec.HasField("follow_image") and (error := service.followed_image.error):
+        name = service.spec.annotations.name
+        text = f"service {name} cannot follow its image: {error}"
+        yield SOURCE_UNREADABLE.problem(service, text, f"flota service inspect --pretty {name}", part="image")
+
+
+@whole_swarm("followed_stack")
+def followed_stacks(view: View) -> Findings:
+    for stack in view.store.followed_stacks:
+        status, subject = stack.status, Subject("stack", stack.name, stack.id, stack.name)
+        if status.failed_commit:
+            text = f"commit {short(status.failed_commit)} of stack {stack.name} failed: {status.failure}"
+            yield COMMIT_FAILED.problem(subject, text, "flota stack ls", episode=status.failed_commit)
+        elif status.run.id or status.outdated:
+            yield COMMIT_FAILED.undecided(subject)
+        if status.error:
+            text = f"stack {stack.name} cannot follow its repository: {status.error}"
+            yield SOURCE_UNREADABLE.problem(subject, text, f"flota stack sync {stack.name}", part="look")

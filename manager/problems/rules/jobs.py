@@ -1,0 +1,56 @@
+"""Problems of jobs and scheduled runs."""
+
+from flota.manager.clock import seconds
+from flota.manager.problems.model import WARNING, Code, Findings, View, each_service
+from flota.specs.schedules import FAILURES, last_result, run_name, state_word
+from flota.specs.services.convergence import reason
+from flota.specs.services.service_tasks import given_up, is_job, is_scheduled
+from flota.v1.objects_pb2 import Service
+from flota.v1.schedules_pb2 import JobRun
+
+# Seconds after which a run that causes later ones to be skipped counts as hanging.
+_RUN_TIMEOUT = 3600.0
+
+JOB_FAILED = Code(
+    "job-failed",
+    "run",
+    WARNING,
+    meaning="A job has failed. Or a scheduled run has timed out, was missed or refused, has caused later runs to be "
+    "skipped for an hour, or is the third in a row to be cancelled.",
+    remedy="Read `flota logs SERVICE`, and `flota service runs SERVICE` for a schedule. The problem clears when a run "
+    "succeeds; `flota service run SERVICE` starts one now.",
+    short_id=True,
+)
+
+
+@each_service
+def failed_jobs(view: View, service: Service) -> Findings:
+    if not is_job(service) or service.spec.stopped:
+        return
+    name = service.spec.annotations.name
+    if is_scheduled(service):
+        text = _failed_run(service, view.now)
+    else:
+        failed = given_up(service, view.store.tasks.by("service", service.id))
+        text = f"job {name} failed: {reason(failed[0])}" if failed else ""
+    if text:
+        yield JOB_FAILED.problem(service, text, f"flota logs {name}")
+    elif is_scheduled(service) and (last_result(service.schedule_status) or JobRun()).state != JobRun.STATE_SUCCEEDED:
+        yield JOB_FAILED.undecided(service)
+
+
+def _failed_run(service: Service, now: float) -> str:
+    status, name = service.schedule_status, service.spec.annotations.name
+    last = last_result(status)
+    if last is not None and last.state == JobRun.STATE_MISSED and status.HasField("active"):
+        # The active run makes up for the missed one.
+        return ""
+    if last is not None and last.state in FAILURES:
+        return f"run {run_name(last)} of job {name} {state_word(last)}: {last.message}"
+    skips = bool(status.history) and status.history[-1].state == JobRun.STATE_SKIPPED
+    if skips and status.HasField("active") and now - seconds(status.active.started_at) >= _RUN_TIMEOUT:
+        return f"run {run_name(status.active)} of job {name} does not end, and later runs are skipped"
+    results = [run.state for run in status.history if run.HasField("started_at")][-3:]
+    if results == [JobRun.STATE_CANCELLED] * 3:
+        return f"the last three runs of job {name} were cancelled before their end"
+    return ""

@@ -1,0 +1,95 @@
+"""Problems of the managers' Raft group."""
+
+from flota.manager.problems.model import (
+    ADVICE,
+    CRITICAL,
+    SWARM,
+    Code,
+    Findings,
+    View,
+    node_name,
+    whole_swarm,
+)
+from flota.specs.problems import NO_LEADER_CODE, RESTORE_QUORUM
+from flota.v1.types_pb2 import NodeRole, NodeState
+
+# No rule yields this code: managers and clients add it to their answers (`flota.specs.problems.no_leader`).
+NO_LEADER = Code(
+    NO_LEADER_CODE,
+    "swarm",
+    CRITICAL,
+    meaning="The managers have no leader or no quorum. Tasks keep running, but nothing can be changed and no task is "
+    "replaced. The rest of the list is what the manager that answered last knew. Without a leader there are no "
+    "notifications and no `flota_problems`, so watch for this from outside.",
+    remedy=f"{RESTORE_QUORUM.capitalize()}.",
+)
+UNREACHABLE = Code(
+    "manager-unreachable",
+    "node",
+    CRITICAL,
+    meaning="The leader cannot reach a manager, or that manager's disk refuses writes. The swarm tolerates one failure "
+    "fewer.",
+    remedy="Start flota on that manager, open TCP 2377 between the managers, or free its disk. If the machine is gone, "
+    "run `flota node demote NODE` and promote another node.",
+    delay=30,
+)
+STALLED = Code(
+    "manager-stalled",
+    "node",
+    CRITICAL,
+    meaning="A manager answers the leader but stores no changes, so it does not count towards the quorum.",
+    remedy="Read that manager's log. Demoting and promoting it gives it a new copy of the state.",
+    grace=20,
+)
+COUNT = Code(
+    "manager-count",
+    "swarm",
+    ADVICE,
+    meaning="A swarm of several nodes has one manager, or an even number. Two managers are worse than one, because "
+    "the failure of either stops the swarm.",
+    remedy="Promote or demote nodes until there are three or five managers.",
+)
+
+
+@whole_swarm(every=0)
+def unavailable_managers(view: View) -> Findings:
+    members = view.facts.members()
+    voters = [member for member in members if member.voter]
+    reachable = sum(member.reachable or member.leader for member in voters)
+    risk = f"; {reachable} of {len(voters)} managers reachable"
+    risk += ", no other may fail" if reachable == len(voters) // 2 + 1 else ""
+    for member in members:
+        if (node := view.store.nodes.get(member.node_id)) is None:
+            continue
+        name = node_name(node)
+        if member.trouble:
+            text = f"manager {name} takes no part, its disk refuses: {member.trouble}{risk}"
+            yield UNREACHABLE.problem(node, text, "free or replace that disk")
+        elif not (member.reachable or member.leader):
+            fix = f"on {name}: flota doctor; is 2377/tcp open between the managers?"
+            problem = UNREACHABLE.problem(node, f"manager {name} is unreachable{risk}", fix)
+            # Notifiers get `node-down` instead.
+            problem.muted = node.status.state == NodeState.NODE_STATE_DOWN
+            yield problem
+        elif member.behind:
+            # Any progress is a new episode, which restarts the grace period.
+            text = f"manager {name} answers but stores nothing: it stays {member.behind} changes behind"
+            fix = f"flota node demote {name} && flota node promote {name}"
+            yield STALLED.problem(node, text, fix, episode=str(member.match))
+
+
+@whole_swarm("node")
+def manager_count(view: View) -> Findings:
+    nodes = view.store.nodes
+    count = nodes.count("role", NodeRole.NODE_ROLE_MANAGER)
+    if count == 1 and len(nodes) > 1:
+        text, missing = "the swarm has only one manager: if it fails, nothing can be changed", 2
+    elif count == 2:
+        text, missing = "the swarm has two managers: if either fails, nothing can be changed", 1
+    elif count and count % 2 == 0:
+        text, missing = f"the swarm has {count} managers, which tolerate no more failures than {count - 1}", 1
+    else:
+        return
+    workers = sorted(map(node_name, nodes.by("role", NodeRole.NODE_ROLE_WORKER)))[:missing]
+    fix = f"flota node promote {' '.join(workers)}" if len(workers) == missing else "flota node add --manager HOST"
+    yield COUNT.problem(SWARM, text, fix)

@@ -1,0 +1,149 @@
+"""Problems of nodes that the managers see without the node's help."""
+
+from flota.manager.availability import availability
+from flota.manager.clock import seconds
+from flota.manager.problems.model import (
+    ADVICE,
+    CRITICAL,
+    WARNING,
+    Code,
+    Findings,
+    Subject,
+    View,
+    each_node,
+    node_name,
+    utc,
+    whole_swarm,
+)
+from flota.specs.node_identity import displaced_data, refused_clone, shared_hostname
+from flota.v1.node_addresses import node_address
+from flota.v1.node_reach import is_private
+from flota.v1.objects_pb2 import Node
+from flota.v1.types_pb2 import NodeAvailability, NodePressure, NodeRole, NodeState
+
+# A manager that starts with a new address finds its nodes down within this many seconds.
+_DOWN_AFTER_MOVE = 120
+
+DOWN = Code(
+    "node-down",
+    "node",
+    CRITICAL,
+    meaning="A node has stopped sending heartbeats. It has neither left the swarm nor been drained before.",
+    remedy="Start the machine, and run `flota doctor` on it. If all managers have new addresses, run `flota swarm join "
+    "NEW_ADDRESS` on it. If it is gone for good, run `flota node rm NODE`.",
+    delay=10,
+    short_id=True,
+)
+OFFLINE = Code(
+    "node-offline",
+    "node",
+    ADVICE,
+    meaning="A node is down on purpose: it has left the swarm, or was drained before it stopped.",
+    remedy="Start it again, or run `flota node rm NODE`.",
+)
+DISK_FULL = Code(
+    "node-disk-full",
+    "disk",
+    WARNING,
+    meaning="A node has less than 5 % and less than 1 GiB of its disk left, or is short of inodes. It gets no new "
+    "tasks until it has one and a half times that.",
+    remedy="`flota system df` shows what takes the space. `flota image prune` and `flota volume prune` free some.",
+    short_id=True,
+)
+CLONE = Code(
+    "node-clone",
+    "node",
+    CRITICAL,
+    meaning="A machine runs a copy of a node's disk, and was refused. It is a warning if a clone acted as the node "
+    "until the original returned, because the clone has what tasks wrote in that time.",
+    remedy="Save the clone's data if you need it. Then change its hostname, restart flota, run `flota swarm leave`, "
+    "and join it as a new node.",
+)
+SHARED_HOSTNAME = Code(
+    "node-hostname-shared",
+    "node",
+    WARNING,
+    meaning="Several nodes have the same hostname, so commands and constraints that name it are ambiguous.",
+    remedy="If one machine has replaced the other, run `flota node replace NAME`. Otherwise rename one, and restart "
+    "flota on it.",
+)
+ADDRESS = Code(
+    "node-address",
+    "node",
+    WARNING,
+    meaning="A node advertises an address that none of its interfaces has, and the managers see it at another one.",
+    remedy="Run `flota swarm join --advertise-addr ADDRESS MANAGER` on the node. If the advertised address does lead "
+    "to it, acknowledge the problem.",
+)
+
+
+@each_node
+def down(view: View, node: Node) -> Findings:
+    status = node.status
+    if status.state == NodeState.NODE_STATE_READY:
+        return
+    name = node_name(node)
+    is_planned = status.drained_before and availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
+    if status.state == NodeState.NODE_STATE_DOWN and status.HasField("silent_since") and not is_planned:
+        text = f"node {name} is lost: silent since {utc(seconds(status.silent_since))}"
+        if address := _new_manager_address(view, node):
+            text, fix = f"{text}, when the managers got new addresses", f"on {name}: flota swarm join {address}"
+        else:
+            fix = f"start it, and run flota doctor there; if it is gone: flota node rm {name}"
+        yield DOWN.problem(node, text, fix)
+        return
+    yield DOWN.undecided(node)
+    if status.state == NodeState.NODE_STATE_DOWN:
+        why = "is drained and down" if is_planned else "has left the swarm"
+        yield OFFLINE.problem(node, f"node {name} {why}", f"flota node rm {name}")
+
+
+def _new_manager_address(view: View, node: Node) -> str:
+    """The address of a manager, if the node went down when all managers got new addresses."""
+    managers = view.store.nodes.by("role", NodeRole.NODE_ROLE_MANAGER)
+    ready = [one for one in managers if one.status.state == NodeState.NODE_STATE_READY]
+    moved_at = min((one.description.moved_at for one in ready), default=0)
+    if moved_at and abs(node.status.since.seconds - moved_at) < _DOWN_AFTER_MOVE:
+        addresses = {member.node_id: member.address for member in view.facts.members()}
+        return addresses.get(ready[0].id, ready[0].manager_status.address).removesuffix(":2377")
+    return ""
+
+
+@each_node
+def disk_full(view: View, node: Node) -> Findings:
+    if NodePressure.NODE_PRESSURE_DISK in node.description.pressures:
+        text = f"the disk of node {node_name(node)} is nearly full: it gets no new tasks"
+        yield DISK_FULL.problem(node, text, "flota system df")
+
+
+@whole_swarm(every=0)
+def clones(view: View) -> Findings:
+    for node in view.store.nodes:
+        for address in view.facts.clones(node.id):
+            yield CLONE.problem(node, *refused_clone(node, address), part=address)
+
+
+@each_node
+def displaced_by_clone(view: View, node: Node) -> Findings:
+    if node.HasField("displaced_machine") and (found := displaced_data(node, view.facts.clones(node.id), view.now)):
+        yield CLONE.problem(node, *found, part="data", severity=WARNING)
+
+
+@whole_swarm("node", every=3600)
+def hostnames(view: View) -> Findings:
+    nodes = view.store.nodes
+    for name in sorted({node.description.hostname for node in nodes}):
+        if nodes.count("hostname", name) > 1:
+            yield SHARED_HOSTNAME.problem(Subject("node", name), *shared_hostname(nodes.by("hostname", name)))
+
+
+@each_node
+def wrong_address(view: View, node: Node) -> Findings:
+    if not node.description.reach.translated:
+        return
+    advertised, seen = node_address(node.description.data_path_address), node_address(node.status.address)
+    # Managers in the same cloud network see the private address of a node behind a NAT.
+    if advertised and seen and advertised != seen and (is_private(advertised) or not is_private(seen)):
+        name = node_name(node)
+        text = f"{name} advertises {advertised}, which none of its interfaces has, and the managers see it at {seen}"
+        yield ADDRESS.problem(node, text, f"on {name}: flota swarm join --advertise-addr {seen} MANAGER")

@@ -1,0 +1,158 @@
+"""Problems of the reverse proxy (the front door): routes, backends and floating addresses."""
+
+from flota.manager.operations.routes import catalog_of
+from flota.manager.orchestrator.tasks import serves
+from flota.manager.problems.model import (
+    CRITICAL,
+    SWARM,
+    WARNING,
+    AsyncFindings,
+    Code,
+    Findings,
+    Subject,
+    View,
+    each,
+    each_service,
+    node_name,
+    whole_swarm,
+)
+from flota.specs.constraints import node_fits
+from flota.specs.dashboard import as_service, host_of
+from flota.specs.routing.catalog import Catalog
+from flota.specs.routing.earlier_releases import outdated_nodes
+from flota.specs.routing.resolving import label_warnings, resolve, route_warnings
+from flota.specs.services.replicas import replicas_of
+from flota.specs.services.service_tasks import is_idle, is_job
+from flota.specs.syntax.traefik import traefik_labels
+from flota.v1 import features
+from flota.v1.front_door import DASHBOARD, place_of
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_wanted
+from flota.v1.types_pb2 import NodeState
+
+NO_BACKEND = Code(
+    "route-no-backend",
+    "route",
+    CRITICAL,
+    meaning="A route answers 503 although its service has all the tasks it should have: no task listens on the route's "
+    "port, or the service is scaled to zero. It is a warning if only some tasks do not listen, and for a service "
+    "without replicas. A service that is stopped or asleep is not reported, and one that lacks tasks has "
+    "`service-replicas`.",
+    remedy="Name the program's port in the route, and have the program listen on 0.0.0.0. Scale the service up, or "
+    "stop it with `flota service stop SERVICE`.",
+    delay=30,
+)
+MISCONFIGURED = Code(
+    "route-misconfigured",
+    "route",
+    WARNING,
+    meaning="A route is closed (403) because something that it names is missing or unsupported, or HAProxy refuses "
+    "it (503), or part of a service's labels has no effect.",
+    remedy="`flota route ls` shows the state of every route. Correct the route or the labels, and deploy again.",
+    delay=30,
+)
+PROXY_DOWN = Code(
+    "proxy-down",
+    "route",
+    CRITICAL,
+    meaning="A node that should answer routes does not, no node fulfils the front door's constraints, or nodes cannot "
+    "pass requests for the dashboard to a manager.",
+    remedy="The problem names the cause. Usually HAProxy is not installed, or another program has port 80 or 443.",
+)
+FLOATING_ADDRESS = Code(
+    "floating-address-unassigned",
+    "route",
+    CRITICAL,
+    meaning="No node holds a floating address.",
+    remedy="At least one node must be ready, not drained, and have an interface in the address's subnet.",
+    delay=15,
+)
+
+
+@each_service
+def backends(view: View, service: Service) -> Findings:
+    if not service.spec.routes or is_idle(service) or is_job(service):
+        return
+    route = next((one for one in service.spec.routes if not (one.redirect or one.maintenance)), None)
+    if route is None:
+        return
+    name, tasks = service.spec.annotations.name, view.store.tasks.by("service", service.id)
+    running = list(filter(serves, tasks))
+    if ports := [port for task in running if (port := _closed_port(view, task))]:
+        text = f"no program listens at port {ports[0]}, where a route leads, in {len(ports)} of {len(running)} tasks"
+        severity = CRITICAL if len(ports) == len(running) else WARNING
+        yield NO_BACKEND.problem(service, f"{text} of service {name}", f"flota service ps {name}", severity=severity)
+    elif not any(map(is_wanted, tasks)):
+        text = f"route {place_of(route)} answers 503: service {name} has no replicas"
+        if service.spec.HasField("global"):
+            yield NO_BACKEND.problem(service, text, f"flota service explain --nodes {name}")
+        elif not replicas_of(service):
+            yield NO_BACKEND.problem(service, text, f"flota service scale {name}=1", severity=WARNING)
+
+
+def _closed_port(view: View, task: Task) -> int:
+    node = view.store.nodes.get(task.node_id)
+    return node.description.silent_ports.get(task.id, 0) if node is not None else 0
+
+
+@whole_swarm("service", "secret", "config", "cluster", "node", every=3600)
+async def routes(view: View) -> AsyncFindings:
+    """The routes of all services and of the dashboard, and the nodes that should answer them."""
+    store = view.store
+    if (cluster := store.cluster) is None:
+        return
+    services = (*store.services, as_service(cluster))
+    routed = [one async for one in each(services) if one.spec.routes or traefik_labels(one.spec)]
+    if not routed:
+        return
+    proxies = [node async for node in each(store.nodes) if node_fits(cluster.spec.front_door_constraints, node)]
+    ready = [node for node in proxies if node.status.state == NodeState.NODE_STATE_READY]
+    if any(service.spec.routes for service in routed):
+        for finding in _proxies(view, proxies, ready):
+            yield finding
+    faults: dict[str, list[str]] = {}
+    for what, why in sorted({fault for node in ready for fault in node.description.door_faults.items()}):
+        service_id, _, title = what.partition(" ")
+        faults.setdefault(service_id, []).append(f"route {title} is left out (503): {why}")
+    outdated = [node for node in ready if not features.supports(node, features.ROUTERS)]
+    # Only labels and single sign-on refer to other objects, and the catalog is expensive to build.
+    catalog = catalog_of(store) if any(map(_needs_catalog, routed)) else Catalog()
+    async for service in each(routed):
+        lines = [*faults.get(service.id, ()), *outdated_nodes(outdated, service.spec)]
+        if _needs_catalog(service):
+            resolved = resolve(service, catalog)
+            lines += route_warnings(service, resolved, catalog) + label_warnings(service, resolved, catalog)
+        if lines:
+            text = f"service {service.spec.annotations.name}: {'; '.join(lines)}"
+            yield MISCONFIGURED.problem(service, text, "flota route ls")
+
+
+def _needs_catalog(service: Service) -> bool:
+    return bool(traefik_labels(service.spec)) or any(one.HasField("router") or one.auth for one in service.spec.routes)
+
+
+def _proxies(view: View, proxies: list[Node], ready: list[Node]) -> Findings:
+    if not proxies:
+        text = "no node answers routes: none fulfils the constraints of the front door"
+        yield PROXY_DOWN.problem(SWARM, text, "flota swarm update --front-door-constraint CONSTRAINT")
+    for node in ready:
+        if node.description.door_trouble:
+            cause, _, fix = node.description.door_trouble.partition(": ")
+            name = node_name(node)
+            yield PROXY_DOWN.problem(node, f"{name} answers no routes: {cause}", fix or f"on {name}: flota doctor")
+    names = sorted(node_name(node) for node in ready if DASHBOARD in node.description.door_faults)
+    if names and (cluster := view.store.cluster) is not None and (host := host_of(cluster)):
+        text = f"the dashboard at https://{host} answers 503 on {', '.join(names)}: no manager serves it to them"
+        fix = f"open TCP port {cluster.spec.dashboard.port} of the managers to the nodes, or see their logs"
+        yield PROXY_DOWN.problem(SWARM, text, fix, part="dashboard")
+
+
+@whole_swarm("cluster", "node")
+def floating_addresses(view: View) -> Findings:
+    for cluster in view.store.clusters:
+        holders = {held.address: view.store.nodes.get(held.node_id) for held in cluster.floating_addresses}
+        for address in cluster.spec.floating_addresses:
+            if (node := holders.get(address)) is None or node.status.state == NodeState.NODE_STATE_DOWN:
+                fix = "flota node ls: one must be ready, not drained, and have an interface in that subnet"
+                text = f"no node can hold the floating address {address}"
+                yield FLOATING_ADDRESS.problem(Subject("address", address), text, fix)

@@ -1,0 +1,136 @@
+"""Problems of long-running services: too few ready tasks, crash loops, and images that one node alone has."""
+
+from collections.abc import Sequence
+
+from flota.manager.operations.statuses import status_of
+from flota.manager.orchestrator.restart import ended_by_itself, ran_for, stopped_at
+from flota.manager.orchestrator.tasks import serves
+from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.problems.model import CRITICAL, WARNING, Code, Findings, View, each_service
+from flota.specs.services.convergence import reason
+from flota.specs.services.service_tasks import at_rest, has_done_its_work, is_idle, is_job, is_outdated, place_of
+from flota.specs.services.task_images import only_copy_warnings
+from flota.v1.objects_pb2 import Service, Task
+from flota.v1.releases_pb2 import Gate
+from flota.v1.task_states import is_replica, is_wanted
+from flota.v1.types_pb2 import NodeState, TaskState
+
+# A slot is in a crash loop after this many crashes, if the runs between them were shorter than _MAX_CRASH_INTERVAL.
+_CRASHES, _MAX_CRASH_INTERVAL = 3, 1800.0
+# The loop has ended when a task runs twice as long as those before it, and at least this many seconds.
+_MIN_RECOVERY = 30.0
+
+REPLICAS = Code(
+    "service-replicas",
+    "replicas",
+    WARNING,
+    meaning="A service has fewer ready tasks than it should. A task that fails its health check, or whose node is "
+    "down, is not ready. It is critical if no task is ready. A rolling update counts only while no task is ready.",
+    remedy="`flota service ps SERVICE` shows why tasks fail, and `flota service explain SERVICE` why they get no node.",
+    delay=60,
+    short_id=True,
+)
+CRASHING = Code(
+    "service-crashing",
+    "replicas",
+    WARNING,
+    meaning="A replica has crashed or run out of memory three times, less than 30 minutes apart. The problem clears "
+    "when its task has run twice as long as the crashed ones, and for at least 30 seconds.",
+    remedy="Read `flota logs SERVICE`. If tasks run out of memory, raise `--limit-memory`.",
+)
+IMAGE_ON_ONE_NODE = Code(
+    "image-on-one-node",
+    "copies",
+    WARNING,
+    meaning="Only one node has the image of a service. No registry has it, and no other node can keep a copy, so the "
+    "service cannot start again if that node is lost.",
+    remedy="Push the image to a registry and update the service, or make a second node available.",
+    short_id=True,
+)
+
+
+@each_service
+def replicas(view: View, service: Service) -> Findings:
+    if is_job(service) or is_idle(service):
+        return
+    tasks = view.store.tasks.by("service", service.id)
+    status = status_of(service, tasks, view.store.nodes.get)
+    unready = sum(task.status.unready and _is_running(view, task) for task in tasks)
+    ready, wanted = status.running_tasks - unready, status.desired_tasks
+    if service.spec.HasField("global"):
+        wanted += status.given_up_tasks
+    elif ready < wanted:
+        wanted -= sum(has_done_its_work(service, task) for task in at_rest(service, tasks).values())
+    if ready >= wanted:
+        return
+    # A rolling update takes replicas away by design, and has its own problems. A canary takes none.
+    if ready and is_under_way(service) and service.gate.stage != Gate.STAGE_CANARY:
+        yield REPLICAS.undecided(service)
+        return
+    name = service.spec.annotations.name
+    if unready:
+        text = f"service {name} has {ready} of {wanted} replicas ready: the health check fails in {unready}"
+    else:
+        why = _why_short(service, tasks)
+        text = f"service {name} has {ready} of {wanted} replicas" + (f": {why}" if why else "")
+    yield REPLICAS.problem(service, text, f"flota service ps {name}", severity=WARNING if ready else CRITICAL)
+
+
+def _is_running(view: View, task: Task) -> bool:
+    node = view.store.nodes.get(task.node_id)
+    return serves(task) and is_replica(task) and (node is None or node.status.state != NodeState.NODE_STATE_DOWN)
+
+
+def _why_short(service: Service, tasks: Sequence[Task]) -> str:
+    if service.waits_for:
+        return f"waits for {service.waits_for}"
+    failed = (task for task in tasks if task.status.error and not serves(task))
+    last = max(failed, key=lambda task: task.meta.version.index, default=None)
+    return reason(last) if last is not None else ""
+
+
+@each_service
+def crashing(view: View, service: Service) -> Findings:
+    if is_job(service) or is_idle(service):
+        return
+    tasks = view.store.tasks.by("service", service.id)
+    restarted = [task for task in tasks if task.restarts.attempts and is_wanted(task)]
+    if not restarted:
+        return
+    crashes: dict[int | str, list[Task]] = {}
+    for task in sorted(filter(_has_crashed, tasks), key=stopped_at):
+        if not is_outdated(service, task, None):
+            crashes.setdefault(place_of(task), []).append(task)
+    loops = [crashes[place_of(task)] for task in restarted if _loops(task, crashes.get(place_of(task), []), view.now)]
+    if not loops:
+        return
+    last, name = max((slot[-1] for slot in loops), key=stopped_at), service.spec.annotations.name
+    limit = service.spec.task.resources.limits.memory_bytes
+    if last.status.container.oom_killed:
+        fix = f"flota service update --limit-memory {(2 * limit) >> 20}M {name}" if limit else "flota stats"
+        yield CRASHING.problem(service, f"tasks of service {name} run out of memory again and again", fix)
+    else:
+        text = f"tasks of service {name} crash again and again: {reason(last)}"
+        yield CRASHING.problem(service, text, f"flota logs {name}")
+
+
+def _has_crashed(task: Task) -> bool:
+    return task.status.state == TaskState.TASK_STATE_FAILED and ended_by_itself(task) and is_replica(task)
+
+
+def _loops(current: Task, crashes: Sequence[Task], now: float) -> bool:
+    """Whether the slot of `current` is in a crash loop. `crashes` are its crashed tasks, the oldest first."""
+    # The restart counter also works when the swarm keeps too short a task history.
+    if not crashes or max(len(crashes), current.restarts.short_runs) < _CRASHES:
+        return False
+    longest = max(ran_for(task) or 0.0 for task in crashes[1 - _CRASHES :])
+    started = current.running_since.seconds if current.HasField("running_since") else now
+    return longest < _MAX_CRASH_INTERVAL and now - started < max(_MIN_RECOVERY, 2 * longest)
+
+
+@each_service
+def image_on_one_node(view: View, service: Service) -> Findings:
+    if service.only_copies:
+        image = min(service.only_copies).partition("@")[0]
+        fix = f"on {service.only_copies[min(service.only_copies)]}: flota image push {image}, under a registry's name"
+        yield IMAGE_ON_ONE_NODE.problem(service, only_copy_warnings(service)[0], fix)

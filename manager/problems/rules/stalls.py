@@ -1,0 +1,126 @@
+"""Problems of updates, deploys and drains that make no progress. A wait that the user has configured is no stall."""
+
+import math
+
+from flota.manager.availability import availability
+from flota.manager.clock import seconds
+from flota.manager.orchestrator.update.update_status import is_under_way
+from flota.manager.problems.model import (
+    WARNING,
+    AsyncFindings,
+    Code,
+    Findings,
+    Subject,
+    View,
+    each,
+    each_node,
+    each_service,
+    node_name,
+    utc,
+    whole_swarm,
+)
+from flota.specs.services.convergence import reason
+from flota.specs.services.service_tasks import is_job
+from flota.v1.objects_pb2 import Node, Service, Task
+from flota.v1.task_states import is_release, is_terminal, is_wanted
+from flota.v1.types_pb2 import NodeAvailability, NodeState, TaskState
+from flota.v1.volume_moves import is_moving
+
+STALL_TIMEOUT = 120.0
+
+UPDATE_STALLED = Code(
+    "update-stalled",
+    "deploy",
+    WARNING,
+    meaning="No task of an update has changed for two minutes, beyond the update's delay and monitor time, the health "
+    "check's start period and the stop grace period. Pulls, release commands and canary steps count as progress.",
+    remedy="`flota service explain SERVICE` shows what the update waits for. `flota service rollback SERVICE` ends it.",
+)
+DEPLOY_STALLED = Code(
+    "deploy-stalled",
+    "deploy",
+    WARNING,
+    meaning="A deploy or removal of a stack has not finished, and none of its tasks has changed for two minutes. The "
+    "same waits are allowed as for `update-stalled`, and a running job counts as progress.",
+    remedy="`flota stack ps STACK` shows which tasks it waits for.",
+)
+DRAIN_STALLED = Code(
+    "drain-stalled",
+    "node",
+    WARNING,
+    meaning="A drained node still runs tasks, and none of them has left it. Time in which a volume is copied to "
+    "another node, or a task has its stop grace period, does not count.",
+    remedy="`flota service explain SERVICE` shows why no other node takes the task. Do not switch the node off before.",
+    grace=STALL_TIMEOUT,
+)
+
+
+@each_service
+def stalled_update(view: View, service: Service) -> Findings:
+    # The service or job that an update waits for has its own problems.
+    if not is_under_way(service) or service.waits_for:
+        return
+    last = _last_progress(view, service)
+    if view.now - last > STALL_TIMEOUT + _configured_waits(service):
+        name = service.spec.annotations.name
+        blocked = (task for task in view.store.tasks.by("service", service.id) if is_wanted(task) and task.status.error)
+        why = next((f": {reason(task)}" for task in blocked), "")
+        text = f"the update of service {name} has made no progress since {utc(last)}{why}"
+        yield UPDATE_STALLED.problem(service, text, f"flota service explain {name}")
+
+
+@whole_swarm("stack_run", every=10)
+async def stalled_deploys(view: View) -> AsyncFindings:
+    async for run in each(view.store.stack_runs):
+        if run.finished or view.now - (last := seconds(run.meta.updated_at)) <= STALL_TIMEOUT:
+            continue
+        waits = 0.0
+        async for service in each(view.store.services.by("stack", run.stack)):
+            last, waits = max(last, _last_progress(view, service)), max(waits, _configured_waits(service))
+        if view.now - last > STALL_TIMEOUT + waits:
+            text = f"the deploy of stack {run.stack} has made no progress since {utc(last)}"
+            subject = Subject("stack", run.stack, stack=run.stack)
+            yield DEPLOY_STALLED.problem(subject, text, f"flota stack ps {run.stack}")
+
+
+def _last_progress(view: View, service: Service) -> float:
+    """When the service or one of its tasks last changed; infinite while it does work that takes its own time."""
+    status, tasks = service.update_status, view.store.tasks.by("service", service.id)
+    is_canary_step = is_under_way(service) and service.gate.stage and service.gate.HasField("counted_since")
+    if is_canary_step or any(_is_working(service, task) for task in tasks):
+        return math.inf
+    stamps = (status.started_at, status.resumed_at, service.gate.since, *(task.status.applied_at for task in tasks))
+    return max(map(seconds, stamps))
+
+
+def _is_working(service: Service, task: Task) -> bool:
+    runs_to_completion = task.status.state == TaskState.TASK_STATE_RUNNING and (is_job(service) or is_release(task))
+    return runs_to_completion or task.status.state == TaskState.TASK_STATE_PREPARING
+
+
+def _configured_waits(service: Service) -> float:
+    spec, container = service.spec, service.spec.task.container
+    updates = (config.delay.seconds + config.monitor.seconds for config in (spec.update, spec.rollback))
+    return max(updates) + container.healthcheck.start_period.seconds + container.stop_grace_period.seconds
+
+
+@each_node
+def stalled_drain(view: View, node: Node) -> Findings:
+    is_drained = availability(node) == NodeAvailability.NODE_AVAILABILITY_DRAIN
+    if not is_drained or node.status.state != NodeState.NODE_STATE_READY:
+        return
+    left = [task for task in view.store.tasks.by("node", node.id) if task.service_id and not is_terminal(task)]
+    if not left or any(map(is_moving, view.store.volume_homes.by("node", node.id))):
+        return
+    if any(_is_stopping(task, view.now) for task in left):
+        return
+    first = min(task.service_annotations.name for task in left)
+    others = f" and {len(left) - 1} more" if len(left) > 1 else ""
+    text = f"node {node_name(node)} is drained, but still runs a task of service {first}{others}"
+    # Every task that leaves begins a new episode, which restarts the grace period.
+    yield DRAIN_STALLED.problem(node, text, f"flota service explain {first}", episode=str(len(left)))
+
+
+def _is_stopping(task: Task, now: float) -> bool:
+    grace = task.spec.container.stop_grace_period.seconds
+    return not is_wanted(task) and now < seconds(task.meta.updated_at) + grace

@@ -1,0 +1,126 @@
+"""Problems of volumes: copies, moves and backups."""
+
+from flota.manager.problems.model import (
+    ADVICE,
+    CRITICAL,
+    WARNING,
+    AsyncFindings,
+    Code,
+    Findings,
+    Subject,
+    View,
+    each,
+    each_service,
+    whole_swarm,
+)
+from flota.specs.volumes import backup_status
+from flota.specs.volumes.copies import is_copied
+from flota.specs.volumes.writers import may_be_local, written_alone
+from flota.v1.objects_pb2 import Service, VolumeHome, VolumeMove
+from flota.v1.types_pb2 import Mount
+
+COPIES_BEHIND = Code(
+    "volume-copies-behind",
+    "copies",
+    WARNING,
+    meaning="A volume has fewer copies than its mount asks for, or they are too old. The loss of its node would cost "
+    "more writes than planned.",
+    remedy="`flota volume inspect VOLUME` shows the copies and the cause. Copies go only to nodes on which the "
+    "service may run, so check its constraints.",
+    short_id=True,
+)
+MOVE_FAILED = Code(
+    "volume-move-failed",
+    "copies",
+    WARNING,
+    meaning="A volume has to leave its node because of a drain or a constraint, and the move has failed or made no "
+    "progress. The managers keep trying.",
+    remedy="Make a node available that can take the service. Do not remove the volume's node before it has moved.",
+)
+BACKUP_FAILED = Code(
+    "backup-failed",
+    "backup",
+    CRITICAL,
+    meaning="The last backup of a volume or of the swarm has failed, or its check found the repository damaged.",
+    remedy="Remove the cause that the problem names, and make a backup with the command that it prints.",
+    short_id=True,
+)
+BACKUP_OVERDUE = Code(
+    "backup-overdue",
+    "backup",
+    CRITICAL,
+    meaning="A scheduled backup was not made in time.",
+    remedy="Check that the volume's node is up, and make a backup with the command that the problem prints.",
+    short_id=True,
+)
+BACKUP_WARNING = Code(
+    "backup-warning",
+    "backup",
+    ADVICE,
+    meaning="The last backup is complete, but was made with a reservation, such as files that changed meanwhile.",
+    remedy="`flota volume backup ls` shows all backups. The problem clears with the next backup that has no warning.",
+)
+UNPROTECTED = Code(
+    "volume-unprotected",
+    "copies",
+    ADVICE,
+    meaning="A service writes to a local volume that has neither a copy nor a scheduled backup. Its data is lost with "
+    "the disk of one node.",
+    remedy="Add `copies=2` to the mount, or schedule a backup with `flota service update --backup-add`. If the data is "
+    "disposable, acknowledge this advice.",
+)
+
+
+@whole_swarm("volume_home", every=300)
+async def copies_and_moves(view: View) -> AsyncFindings:
+    async for home in each(view.store.volume_homes):
+        if home.copy_trouble:
+            text = f"the copies of volume {home.name} are behind: {home.copy_trouble}"
+            yield COPIES_BEHIND.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
+        move = home.move
+        if move.cause and move.phase == VolumeMove.PHASE_FAILED:
+            text = f"volume {home.name} cannot leave {home.hostname}: {move.error}"
+            yield MOVE_FAILED.problem(_volume(view, home), text, f"flota volume inspect {home.name}")
+        elif move.failures and move.phase == VolumeMove.PHASE_COPYING:
+            yield MOVE_FAILED.undecided(_volume(view, home))
+
+
+def _volume(view: View, home: VolumeHome) -> Subject:
+    writer = view.store.services.by_name(home.writers[-1]) if home.writers else None
+    return Subject("volume", home.name, home.id, Subject.of(writer).stack if writer is not None else "")
+
+
+@whole_swarm("backup_status")
+async def backups(view: View) -> AsyncFindings:
+    async for status in each(view.store.backup_statuses):
+        if not (status.error or status.overdue or status.warning):
+            continue
+        owner = Subject.of(view.store.services.by_name(status.service) or Service())
+        kind = "volume" if status.volume else "swarm"
+        subject = Subject(kind, status.volume or kind, status.id, owner.stack, owner.muted)
+        if text := backup_status.problem(status):
+            command = "flota volume backup create" if status.volume else "flota backup create"
+            code = BACKUP_FAILED if status.error else BACKUP_OVERDUE
+            yield code.problem(subject, text, f"{command} --to {status.target} {status.volume}")
+        else:
+            text = f"the backup of {backup_status.subject(status)}: {status.warning}"
+            yield BACKUP_WARNING.problem(subject, text, "flota volume backup ls")
+
+
+@each_service
+def unprotected_volumes(view: View, service: Service) -> Findings:
+    if not service.spec.task.container.mounts:
+        return
+    name = service.spec.annotations.name
+    # A plan without a path is for the service's only named volume.
+    saved = {plan.path for plan in service.spec.backups if plan.schedule}
+    for mount in written_alone(service.spec):
+        if _is_local(mount) and not is_copied(mount) and saved.isdisjoint(("", mount.target)):
+            text = f"volume {mount.source} of service {name} has neither a copy nor a backup"
+            fix = f"flota service update --backup-add path={mount.target},to=TARGET,schedule=@daily {name}"
+            yield UNPROTECTED.problem(service, text, fix, part=mount.target)
+
+
+def _is_local(mount: Mount) -> bool:
+    options = mount.volume_driver.options
+    return not options.get("device") or may_be_local(options)

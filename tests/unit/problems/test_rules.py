@@ -1,0 +1,236 @@
+"""What the rules find in a store. tests/cluster/problems causes the same problems with real daemons."""
+
+import re
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from google.protobuf.text_format import Merge
+
+from flota.manager.clock import timestamp
+from flota.manager.problems import catalogue, reference
+from flota.specs.notifications import TOPICS
+from flota.specs.problems import severity_word
+from flota.v1.objects_pb2 import Service, Task, VolumeHome
+from flota.v1.stack_pb2 import StackRun
+from flota.v1.types_pb2 import NodeRole, NodeState, TaskState
+from tests.unit.control.cluster import Cluster
+from tests.unit.problems.support import found
+
+MANAGER = NodeRole.NODE_ROLE_MANAGER
+FAILED, SHUTDOWN = TaskState.TASK_STATE_FAILED, TaskState.TASK_STATE_SHUTDOWN
+
+
+class Swarm(Cluster):
+    async def change(self, thing, text):
+        changed = Merge(text, type(thing).FromString(thing.SerializeToString()))
+        await self.put(changed)
+
+    async def add(self, spec="", replicas=1, running=0, **task):
+        service = Merge(f"spec {{ replicated {{ replicas: {replicas} }} {spec} }}", Service(id="s1"))
+        service.spec.annotations.name = "web"
+        await self.put(service)
+        for slot in range(1, running + 1):
+            await self.add_task("web", slot, "m1", **task)
+        return self.store.tasks.by("service", "s1")
+
+    async def said(self, *codes, after=0):
+        problems = await found(self.store, time.time() + after, *codes, members=lambda: self.members)
+        return [f"{severity_word(one)}: {one.text} → {one.fix}" for one in problems]
+
+
+@pytest.fixture
+async def swarm():
+    made = Swarm()
+    await made.begin()
+    return made
+
+
+def test_codes_are_unique_and_have_a_topic():
+    assert len(catalogue.CODES) == len(catalogue.ALL_CODES)
+    for code in catalogue.ALL_CODES:
+        assert re.fullmatch("[a-z]+(-[a-z]+)+", code.name)
+        assert code.topic in TOPICS
+
+
+def test_the_reference_page_is_current():
+    assert (Path(__file__).parents[3] / "docs/reference/problems.md").read_text() == reference.page(), "make docs"
+
+
+async def test_a_new_swarm_has_no_problem(swarm):
+    assert await swarm.said() == []
+
+
+async def test_unready_tasks_do_not_count_as_replicas(swarm):
+    first, second = await swarm.add(replicas=2, running=2)
+    assert await swarm.said("service-replicas") == []
+    await swarm.change(first, "status { unready: true }")
+    assert await swarm.said("service-replicas") == [
+        "warning: service web has 1 of 2 replicas ready: the health check fails in 1 → flota service ps web"
+    ]
+    await swarm.change(second, "status { unready: true }")
+    assert (await swarm.said("service-replicas"))[0].startswith("critical: service web has 0 of 2 replicas ready")
+
+
+@pytest.mark.parametrize(("running", "count"), [(1, 0), (0, 1)])
+async def test_an_update_may_take_replicas_away_but_not_all(swarm, running, count):
+    await swarm.add(replicas=2, running=running)
+    await swarm.change(swarm.service("web"), "update_status { state: STATE_UPDATING }")
+    assert len(await swarm.said("service-replicas")) == count
+
+
+@pytest.mark.parametrize(
+    ("runs", "since", "is_listed"),
+    [
+        ([300, 300], 10, False),
+        ([86400, 300, 300], 590, True),
+        ([86400, 300, 300], 610, False),
+        ([1, 1, 1], 20, True),
+        ([1, 1, 1], 40, False),
+        ([86400, 86400, 86400], 10, False),
+    ],
+)
+async def test_a_crash_loop_ends_when_a_task_outlives_those_before_it(swarm, runs, since, is_listed):
+    (current,) = await swarm.add(running=1)
+    at = time.time() - since
+    await swarm.change(current, f"restarts {{ attempts: {len(runs)} }} running_since {{ seconds: {int(at)} }}")
+    for number, run in enumerate(reversed(runs)):
+        task = Task(id=f"t{number}", service_id="s1", slot=1, desired_state=SHUTDOWN)
+        task.status.state, task.status.error = FAILED, "exit code 3"
+        task.status.timestamp.CopyFrom(timestamp(at))
+        task.running_since_on_node.CopyFrom(timestamp(at := at - run))
+        await swarm.put(task)
+    line = "warning: tasks of service web crash again and again: exit code 3 → flota logs web"
+    assert await swarm.said("service-crashing") == [line] * is_listed
+
+
+@pytest.mark.parametrize(
+    ("spec", "after", "count"), [("", 100, 0), ("", 130, 1), ("update { delay { seconds: 600 } }", 700, 0)]
+)
+async def test_an_update_or_deploy_stalls_only_beyond_its_configured_waits(swarm, spec, after, count):
+    await swarm.add(f'{spec} annotations {{ labels {{ key: "com.docker.stack.namespace" value: "shop" }} }}')
+    started = f"update_status {{ state: STATE_UPDATING started_at {{ seconds: {int(time.time())} }} }}"
+    await swarm.change(swarm.service("web"), started)
+    await swarm.put(StackRun(id="r1", stack="shop"))
+    assert len(await swarm.said("update-stalled", "deploy-stalled", after=after)) == 2 * count
+
+
+@pytest.mark.parametrize(
+    ("spec", "replicas", "count"),
+    [("", 0, 1), ("", 1, 0), ("stopped: true", 0, 0)],
+)
+async def test_a_route_without_replicas(swarm, spec, replicas, count):
+    await swarm.add(f'{spec} routes {{ host: "shop.test" }}', replicas, running=replicas)
+    line = "warning: route shop.test answers 503: service web has no replicas → flota service scale web=1"
+    assert await swarm.said("route-no-backend") == [line] * count
+
+
+async def test_a_route_to_a_port_where_nothing_listens(swarm):
+    (task,) = await swarm.add('routes { host: "shop.test" }', running=1)
+    await swarm.change(swarm.node("m1"), f'description {{ silent_ports {{ key: "{task.id}" value: 80 }} }}')
+    (line,) = await swarm.said("route-no-backend")
+    assert line.startswith("critical: no program listens at port 80, where a route leads, in 1 of 1 tasks")
+
+
+@pytest.mark.parametrize(
+    ("mount", "spec", "count"),
+    [
+        ("", "", 1),
+        ("", 'backups { to: "nas" }', 1),
+        ("", 'backups { to: "nas" schedule: "@daily" }', 0),
+        ("volume_copies: 2", "", 0),
+        ("read_only: true", "", 0),
+        ('volume_driver { options { key: "device" value: ":/export" } }', "", 0),
+    ],
+)
+async def test_a_written_volume_needs_a_copy_or_a_backup(swarm, mount, spec, count):
+    await swarm.add(
+        f'task {{ container {{ mounts {{ type: TYPE_VOLUME source: "db" target: "/d" {mount} }} }} }} {spec}'
+    )
+    assert len(await swarm.said("volume-unprotected")) == count
+
+
+async def test_missing_copies(swarm):
+    await swarm.put(VolumeHome(id="h1", name="db", copy_trouble="no other node fits"))
+    assert await swarm.said() == [
+        "warning: the copies of volume db are behind: no other node fits → flota volume inspect db"
+    ]
+
+
+@pytest.mark.parametrize(("managers", "words"), [(1, "only one"), (2, "two managers"), (3, ""), (4, "4 managers")])
+async def test_the_number_of_managers_is_advice(swarm, managers, words):
+    await swarm.add_node("w1")
+    for number in range(2, managers + 1):
+        await swarm.add_node(f"m{number}", MANAGER)
+    assert [line.startswith("advice") and words in line for line in await swarm.said()] == [True] * bool(words)
+
+
+async def test_managers_that_take_no_part(swarm):
+    for number in range(2, 6):
+        await swarm.add_node(f"m{number}", MANAGER)
+    swarm.members[2] = replace(swarm.members[2], behind=7)
+    swarm.members[3] = replace(swarm.members[3], reachable=False)
+    swarm.members[4] = replace(swarm.members[4], reachable=False, trouble="Input/output error")
+    risk = "3 of 5 managers reachable, no other may fail"
+    assert [line.partition(" → ")[0] for line in await swarm.said()] == [
+        "critical: manager m3 answers but stores nothing: it stays 7 changes behind",
+        f"critical: manager m4 is unreachable; {risk}",
+        f"critical: manager m5 takes no part, its disk refuses: Input/output error; {risk}",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "begins"),
+    [
+        ("status { silent_since { seconds: 1 } }", "critical: node w1 is lost"),
+        ("status { silent_since { seconds: 1 } } spec { availability: NODE_AVAILABILITY_DRAIN }", "critical"),
+        ("status { silent_since {} drained_before: true } spec { availability: NODE_AVAILABILITY_DRAIN }", "advice"),
+        ("", "advice: node w1 has left the swarm"),
+    ],
+)
+async def test_a_node_that_is_down_on_purpose_is_no_alarm(swarm, text, begins):
+    await swarm.add_node("w1", state=NodeState.NODE_STATE_DOWN)
+    await swarm.change(swarm.node("w1"), text)
+    (line,) = await swarm.said("node-down", "node-offline")
+    assert line.startswith(begins)
+
+
+@pytest.mark.parametrize(("down_since", "is_named"), [(1006, True), (5, False)])
+async def test_a_node_that_was_lost_when_the_managers_moved_gets_their_address(swarm, down_since, is_named):
+    await swarm.change(swarm.node("m1"), "description { moved_at: 1000 }")
+    await swarm.add_node("w1", state=NodeState.NODE_STATE_DOWN)
+    await swarm.change(swarm.node("w1"), f"status {{ silent_since {{}} since {{ seconds: {down_since} }} }}")
+    (line,) = await swarm.said("node-down")
+    assert line.endswith("on w1: flota swarm join 10.0.0.1") == is_named
+
+
+@pytest.mark.parametrize(
+    ("advertised", "seen", "count"),
+    [
+        ("203.0.113.1", "203.0.113.1", 0),
+        ("203.0.113.1", "10.0.0.2", 0),
+        ("203.0.113.1", "203.0.113.9", 1),
+        ("10.0.0.22", "10.0.0.2", 1),
+    ],
+)
+async def test_an_advertised_address_that_the_node_does_not_have(swarm, advertised, seen, count):
+    description = f'description {{ data_path_address: "{advertised}" reach {{ translated: true }} }}'
+    await swarm.change(swarm.node("m1"), f'{description} status {{ address: "{seen}" }}')
+    assert [f"--advertise-addr {seen} " in line for line in await swarm.said()] == [True] * count
+
+
+async def test_a_floating_address_that_no_node_holds(swarm):
+    await swarm.change(swarm.store.cluster, 'spec { floating_addresses: "10.0.0.9/24" }')
+    assert len(await swarm.said("floating-address-unassigned")) == 1
+    await swarm.change(
+        swarm.store.cluster, f'floating_addresses {{ address: "10.0.0.9/24" node_id: "{swarm.own_id}" }}'
+    )
+    assert await swarm.said() == []
+
+
+async def test_a_task_s_error_stays_one_short_line(swarm):
+    await swarm.add(running=1, state=FAILED, error="bad\x1b[2J\nnews " * 500)
+    (line,) = await swarm.said("service-replicas")
+    assert line.isprintable()
+    assert len(line) < 700
