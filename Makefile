@@ -7,7 +7,7 @@ PROTOS := $(wildcard proto/flota/v1/*.proto)
 # Labs wait for much of their time: two cores carry three.
 JOBS ?= 3
 # Slow tests mostly wait for timeouts, so more of them fit.
-SLOW_JOBS ?= 5
+SLOW_JOBS ?= 4
 SEEDS ?= 2000
 
 .PHONY: help python runtime setup packaging demo check test test-slow lint types bench soak storm fmt proto docs site deb repository deb-test vm-test machine-test man screenshots clean

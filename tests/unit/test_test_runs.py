@@ -1,6 +1,7 @@
 """A test run hides nothing: missing tools and second attempts, in a small project with this one's conftest.py."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -75,3 +76,10 @@ def test_a_test_that_only_soak_would_run_is_refused(project: Path, marker: str, 
     (project / "tests/unit/test_it.py").write_text(source)
     status, output = run(project, "pytest")
     assert (status == 0, "CI runs no case of test_seeds" in output) == (accepted, not accepted)
+
+
+def test_no_module_imports_names_from_a_test_module() -> None:
+    """Shared code belongs in a support module, so that a test file can change without breaking others."""
+    imports = re.compile(r"^\s*from tests\.[\w.]*\btest_\w+ import", re.MULTILINE)
+    sources = (path for folder in ("tests", "bench") for path in (ROOT / folder).rglob("*.py"))
+    assert [str(path.relative_to(ROOT)) for path in sources if imports.search(path.read_text())] == []

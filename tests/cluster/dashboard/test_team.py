@@ -201,6 +201,11 @@ def test_an_admin_invites_and_reads_the_audit_log(lab: Lab, browser: Browser) ->
     wait_until(lambda: "RemoveUser" in page.goto("/audit?user=ada").text(), "the removal is in the audit log")
     address = page.locator("tr", has_text="RemoveUser").locator("[data-label=From]").inner_text()
     assert address not in ("", *(node.address for node in lab.nodes.values())), "the browser's own address"
+    assert page.errors == []
+
+
+def test_logging_out_ends_an_open_shell(lab: Lab, browser: Browser) -> None:
+    page = enter(browser, invite(lab, "abe", "--role", "admin"))
     page.goto("/services/shop_db")
     page.get_by_role("link", name="Shell").click()
     expect(page.locator(".xterm-rows")).to_contain_text("#")

@@ -94,8 +94,12 @@ class Shop:
         return {task.id for task in self.swarm.tasks("shop_web") if task.slot < 100}
 
 
-def test_only_a_version_that_passes_replaces_tasks(swarm: Swarm, tmp_path: Path) -> None:
-    shop = Shop(swarm, tmp_path)
+@pytest.fixture
+def shop(swarm: Swarm, tmp_path: Path) -> Shop:
+    return Shop(swarm, tmp_path)
+
+
+def test_a_version_that_fails_its_release_command_or_its_canary_replaces_no_task(shop: Shop) -> None:
     flota, first = shop.node.flota, shop.replicas()
     with shop.visitors.asking() as answers:
         failed = shop.deploy("2", release="exit 3")
@@ -110,6 +114,11 @@ def test_only_a_version_that_passes_replaces_tasks(swarm: Swarm, tmp_path: Path)
     assert shop.replicas() == first
     assert set(answers) == {(200, "1"), (200, "3"), (500, "3")}
     assert answers[500, "3"] < answers.total() / 50
+    assert (shop.folder / "released").read_text().split() == ["1", "2", "3"]
+
+
+def test_a_promoted_canary_replaces_the_tasks_and_a_rollback_runs_no_release_command(shop: Shop) -> None:
+    flota = shop.node.flota
     with shop.visitors.asking() as answers:
         assert shop.deploy("4", "--detach", canary="25%").returncode == 0
         wait_until(lambda: answers[200, "4"] > 10, "the canary gets requests", 60)
@@ -121,11 +130,10 @@ def test_only_a_version_that_passes_replaces_tasks(swarm: Swarm, tmp_path: Path)
     assert set(answers) == {(200, "1"), (200, "4")}
     assert shop.visitors.ask() == (200, "4")
     flota("stack", "rollback", "--to", "1", "shop")
-    assert (shop.visitors.ask(), (tmp_path / "released").read_text().split()) == ((200, "1"), ["1", "2", "3", "4"])
-    _follows_the_load(shop)
+    assert (shop.visitors.ask(), (shop.folder / "released").read_text().split()) == ((200, "1"), ["1", "4"])
 
 
-def _follows_the_load(shop: Shop) -> None:
+def test_replicas_follow_the_request_rate(shop: Shop) -> None:
     flota, visitors = shop.node.flota, shop.visitors
     flota("service", "update", "--replicas-max", "3", "--target-requests", "5", "--scale-down-after", "3s", "shop_web")
     refused = shop.node.exec(["flota", "service", "scale", "shop_web=2"], check=False)
@@ -138,8 +146,7 @@ def _follows_the_load(shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_replicas_follow_cpu_use(swarm: Swarm, tmp_path: Path) -> None:
-    shop = Shop(swarm, tmp_path)
+def test_replicas_follow_cpu_use(shop: Shop) -> None:
     first = shop.replicas()
     shop.node.flota("service", "update", "--replicas-max", "4", "--target-cpu", "20%", "shop_web")
     shop.visitors.path, shop.visitors.rate = "/burn", 20
