@@ -1,0 +1,71 @@
+"""Retention and verification with real restic, on a directory and without daemons."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from flota.base.restic.access import ResticError
+from flota.base.restic.repository import Repository
+from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
+from flota.v1.specs_pb2 import BackupPlan
+
+pytestmark = pytest.mark.needs("restic")
+
+
+@pytest.fixture
+async def repository(tmp_path: Path) -> Repository:
+    for name in ("target", "data"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "data/file").write_text("content")
+    repository = Repository(BackupRepository(url=str(tmp_path / "target"), volume="db", password=b"secret"))
+    await repository.prepare()
+    return repository
+
+
+async def test_retention_removes_only_old_backups_of_the_same_swarm_plan_and_origin(repository, tmp_path):
+    async def save(swarm="ours", plan="db", origin="first") -> BackupSnapshot:
+        snapshot = BackupSnapshot(cluster_id=swarm, origin=origin)
+        await repository.save(tmp_path / "data", snapshot, plan)
+        return snapshot
+
+    # Retention counts for each swarm, so the other swarm needs more backups than the plan keeps.
+    unrelated = [await save(plan=""), await save(origin="earlier"), *[await save(swarm="other") for _ in range(3)]]
+    _oldest, *newest = [await save() for _ in range(3)]
+    assert await repository.tend(BackupPlan(keep_last=2), newest[-1], "db", check=False) == ""
+    left = await repository.snapshots()
+    assert [one.id[:8] for one in left] == [one.id[:8] for one in (*unrelated, *newest)]
+
+
+async def test_retention_removes_nothing_from_a_damaged_repository(repository, tmp_path):
+    snapshot = BackupSnapshot(cluster_id="ours")
+    for _ in range(2):
+        await repository.save(tmp_path / "data", snapshot, "db")
+    stored = tmp_path / "target/volumes/db"
+    for index in stored.glob("index/*"):
+        index.unlink()
+    failure = await repository.tend(BackupPlan(keep_last=1), snapshot, "db", check=True)
+    assert "the check of its repository failed" in failure
+    assert len(list(stored.glob("snapshots/*"))) == 2
+
+
+async def test_a_backup_that_lacks_files_is_removed(repository, tmp_path, monkeypatch):
+    # Without these capabilities, root cannot read the file either.
+    restic = shutil.which("restic")
+    wrapper = tmp_path / "bin/restic"
+    wrapper.parent.mkdir()
+    wrapper.write_text(f'#!/bin/sh\nexec setpriv --bounding-set=-dac_override,-dac_read_search {restic} "$@"\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{wrapper.parent}:{os.environ['PATH']}")
+    (tmp_path / "data/unreadable").touch(0)
+    with pytest.raises(ResticError, match="some files could not be read"):
+        await repository.save(tmp_path / "data", BackupSnapshot(cluster_id="ours"), "db")
+    assert not list(tmp_path.glob("target/volumes/db/snapshots/*"))
+
+
+async def test_a_missing_target_directory_is_not_created(tmp_path):
+    share = tmp_path / "share"
+    with pytest.raises(ResticError, match="is missing or does not answer"):
+        await Repository(BackupRepository(url=str(share), volume="db", password=b"secret")).prepare()
+    assert not share.exists()

@@ -1,0 +1,38 @@
+"""Which task the leader grants a writer lease, and when it considers a lease expired."""
+
+from flota.manager.orchestrator.reaper import may_go
+from flota.manager.volumes.leases.rules import Grants, is_free_for
+from flota.specs.volumes.copies import margin
+from flota.v1.types_pb2 import TaskState
+from tests.unit.manager.volumes import Volumes
+
+MOUNT = "copies=3,lease=20s"
+
+
+async def test_only_a_task_on_the_home_gets_the_lease():
+    swarm = await Volumes().fill(MOUNT)
+    assert is_free_for(await swarm.add_task("a"), swarm.store)
+    assert not is_free_for(await swarm.add_task("b"), swarm.store)
+
+
+async def test_no_task_gets_the_lease_while_a_task_on_another_node_holds_it():
+    swarm = await Volumes().fill(MOUNT)
+    await swarm.add_task("b", holds_lease=True)
+    assert not is_free_for(await swarm.add_task("a"), swarm.store)
+
+
+async def test_a_lease_expires_after_its_margin_and_is_never_granted_again():
+    swarm, grants = await Volumes().fill(MOUNT), Grants(set())
+    task = await swarm.add_task("a", holds_lease=True)
+    assert grants.grant(task, swarm.store, 100)
+    expiry = 120 + margin(20)
+    assert grants.withdraw_expired([task], swarm.store, expiry - 0.1) == []
+    assert grants.withdraw_expired([task], swarm.store, expiry) == [task]
+    assert not grants.grant(task, swarm.store, expiry)
+
+
+async def test_the_task_of_a_removed_node_is_kept_while_it_holds_a_lease():
+    swarm = await Volumes().fill(MOUNT)
+    for holds_lease in (True, False):
+        task = await swarm.add_task("gone", holds_lease=holds_lease, desired_state=TaskState.TASK_STATE_REMOVE)
+        assert may_go(task, node=None) is not holds_lease
