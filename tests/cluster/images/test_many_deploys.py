@@ -15,7 +15,12 @@ from tests.cluster.swarm import Swarm
 from tests.cluster.waiting import wait_until
 
 COMPOSE = """services:
-  web: {image: "app:${TAG}", build: ., command: sleep 999, stop_grace_period: 0s}
+  web:
+    image: app:${TAG}
+    build: .
+    command: sleep 999
+    stop_grace_period: 0s
+    deploy: {update_config: {monitor: 200ms}}
 """
 
 
@@ -52,7 +57,9 @@ def test_many_deploys_on_small_disks(make_lab, tmp_path, monkeypatch, capfd, dep
             (tmp_path / "data").write_bytes(os.urandom(layer_size))
             # Most get a tag of their own, as from a commit's hash; the others take one from an earlier image.
             monkeypatch.setenv("TAG", str(number) if number % 4 else "latest")
-            status = main(["-H", m1.host, "stack", "deploy", "--build", "-d", "-c", f"{tmp_path}/compose.yml", "shop"])
+            # A rollback returns to the newest version whose update completed, so the last two deploys wait.
+            flags = ["--build", "-c", f"{tmp_path}/compose.yml", *(["-d"] if number < deploys - 2 else [])]
+            status = main(["-H", m1.host, "stack", "deploy", *flags, "shop"])
             assert (status, number) == (0, number), capfd.readouterr().err
             capfd.readouterr()
             usage = shutil.disk_usage(disk)
