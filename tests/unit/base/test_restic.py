@@ -7,7 +7,8 @@ import pytest
 
 from flota.base.restic import program
 from flota.base.restic.access import ResticError, check_access, parse_url, restic_settings
-from flota.v1.backups_pb2 import BackupRepository
+from flota.base.restic.repository import choose
+from flota.v1.backups_pb2 import BackupRepository, BackupSnapshot
 
 
 @pytest.mark.parametrize(
@@ -55,3 +56,15 @@ async def test_a_program_without_progress_is_ended(tmp_path: Path) -> None:
         await program.run(["sh", "-c", script], {"PATH": "/usr/bin:/bin"}, timeout=1)
     pid = await asyncio.to_thread((tmp_path / "pid").read_text)
     assert not await asyncio.to_thread(Path(f"/proc/{pid.strip()}").exists)
+
+
+def test_the_newest_backup_is_the_default_only_if_all_have_one_origin() -> None:
+    full, empty = BackupSnapshot(id="a1", origin="lost"), BackupSnapshot(id="a2", origin="replacement")
+    assert choose([full, BackupSnapshot(id="b", origin="lost")], "").id == "b"
+    with pytest.raises(ResticError, match="2 different origins"):
+        choose([full, empty], "")
+
+
+def test_an_ambiguous_backup_id_is_refused() -> None:
+    with pytest.raises(ResticError, match="2 backups begin with 'a'"):
+        choose([BackupSnapshot(id="a1"), BackupSnapshot(id="a2")], "a")

@@ -1,6 +1,8 @@
 """Which signatures of an image are fetched from its registry."""
 
 import json
+from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,3 +36,16 @@ def test_others_are_left_out_and_nonsense_is_refused() -> None:
     for bad in ([1], [{}], [layer(size="many")]):
         with pytest.raises(BadImage, match=r"the signatures of example\.com/app are damaged"):
             taken(*bad)
+
+
+async def test_a_payload_that_does_not_match_its_digest_is_refused() -> None:
+    class Repository:
+        async def manifest(self, name: ImageReference) -> bytes:
+            return json.dumps({"layers": [layer()]}).encode()
+
+        async def configuration(self, digest: str, limit: int) -> bytes:
+            return b"another payload"
+
+    registries = SimpleNamespace(repository=lambda *_: nullcontext(Repository()))
+    with pytest.raises(BadImage, match=r"a signature of example\.com/app is damaged"):
+        await signatures.signatures(registries, NAME, "")

@@ -25,11 +25,12 @@ from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import (
     BackUpRequest,
     BackUpResponse,
+    RemoveBackupsRequest,
     RemoveBackupTargetRequest,
     RestoreVolumeRequest,
     SetBackupTargetRequest,
 )
-from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest
+from flota.v1.control_pb2 import CreateSecretRequest, CreateServiceRequest, RemoveSecretRequest
 from flota.v1.objects_pb2 import Task, VolumeHome, VolumeMove
 from flota.v1.specs_pb2 import SecretSpec, ServiceSpec
 from flota.v1.types_pb2 import TaskState, Volume
@@ -233,3 +234,23 @@ async def test_a_backup_waits_for_a_move_that_has_stopped_the_tasks(swarm: Swarm
     await swarm.put(home)
     await backup
     assert [node_id for _, node_id, _ in swarm.asked] == [home.node_id]
+
+
+@in_virtual_time
+async def test_a_restore_does_not_replace_a_volume_on_any_node(swarm: Swarm) -> None:
+    await swarm.holder("w2", "data")
+    with pytest.raises(AlreadyExists, match="volume data exists on w2"):
+        await swarm.calls.RestoreVolume(RestoreVolumeRequest(location={"volume": "data"}, name="data"), None)
+    assert not swarm.asked
+
+
+@in_virtual_time
+async def test_an_empty_id_does_not_remove_the_newest_backup(swarm: Swarm) -> None:
+    with pytest.raises(InvalidArgument, match="no backup is named"):
+        await swarm.calls.RemoveBackups(RemoveBackupsRequest(location={"volume": "data"}, ids=[""]), None)
+
+
+@in_virtual_time
+async def test_the_password_of_a_target_cannot_be_removed(swarm: Swarm) -> None:
+    with pytest.raises(FailedPrecondition, match="in use by backup target nas"):
+        await swarm.control.RemoveSecret(RemoveSecretRequest(secret_id="password"), None)

@@ -7,11 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from flota.rpc.errors import NotFound
-from flota.v1.backups_pb2 import BackUpResponse, SaveVolumeRequest
+from flota.base.restic.access import ResticError
+from flota.rpc.errors import AlreadyExists, FailedPrecondition, NotFound
+from flota.v1.backups_pb2 import BackUpResponse, RestoreSnapshotRequest, SaveVolumeRequest
 from flota.v1.specs_pb2 import BackupPlan
 from flota.v1.types_pb2 import Driver
 from flota.worker.runtime.processes import Completed
+from flota.worker.volumes.backups import restored
 from flota.worker.volumes.backups.calls import BackupServicer
 from flota.worker.volumes.backups.commands import commands_around
 from flota.worker.volumes.store import Volumes
@@ -49,3 +51,24 @@ async def test_the_next_worker_runs_the_command_after_of_a_killed_job(tmp_path: 
         runtime = runtime_in(tmp_path / state)
         await BackupServicer(tmp_path / state, "w1", runtime, None).clean_up()
         assert runtime.ran == owed
+
+
+async def test_a_restore_does_not_replace_a_volume_that_was_created_during_the_download(tmp_path: Path) -> None:
+    runtime, downloaded = runtime_in(tmp_path), tmp_path / "downloaded"
+    downloaded.mkdir()
+    await runtime.volumes.create("data", Driver(), {})
+    with pytest.raises(AlreadyExists, match="a restore replaces nothing"):
+        await BackupServicer(tmp_path, "w1", runtime, None)._install("data", downloaded)
+
+
+async def test_a_backup_that_does_not_fit_on_the_disk_is_not_restored(tmp_path: Path) -> None:
+    request = RestoreSnapshotRequest(name="data", repository={"url": str(tmp_path)}, snapshot={"size_bytes": 1 << 60})
+    with pytest.raises(FailedPrecondition, match="are free"):
+        await BackupServicer(tmp_path, "w1", runtime_in(tmp_path), None).RestoreSnapshot(request, None)
+
+
+async def test_a_snapshot_with_several_directories_does_not_become_a_volume(tmp_path: Path) -> None:
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    with pytest.raises(ResticError, match="exactly one directory"):
+        await restored.finish(tmp_path, dig_holes=False)

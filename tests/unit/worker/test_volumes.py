@@ -401,3 +401,10 @@ async def test_a_disk_that_comes_or_goes_is_noticed(calls: VolumeCalls, tmp_path
     assert [volumes.directory_changed(), volumes.directory_changed()] == [True, False]
     away.rename(volumes.directory)
     assert volumes.directory_changed()
+
+
+async def test_pruning_with_a_list_of_names_removes_no_other_volume(calls: VolumeCalls) -> None:
+    for name in ("listed", "other"):
+        await create(calls, name)
+    await calls.PruneVolumes(PruneVolumesRequest(all=True, only={"names": ["listed"]}), NO_CONTEXT)
+    assert set(await listed(calls)) == {"other"}
