@@ -5,12 +5,14 @@ import pytest
 from tests.examples import EXPLORED, soak
 from tests.simulation.raft.seeds import run_seed
 
-# Every bug that storms find (test_bugs.py) is found by one of these, or by one of the soak's harder worlds.
-SEEDS, CHUNK = 180, 20
+CHUNK = 20
+# The first seed of each chunk. From seed 500 on, some worlds add faults that hit only the leader.
+FIRST_SEEDS = [*range(0, 180, CHUNK), 500]
+MORE_SEEDS = [first for first in range(0, 180 + EXPLORED, CHUNK) if first not in FIRST_SEEDS]
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("first", [*range(0, SEEDS, CHUNK), *soak(range(SEEDS, SEEDS + EXPLORED, CHUNK))])
+@pytest.mark.parametrize("first", [*FIRST_SEEDS, *soak(MORE_SEEDS)])
 def test_no_seed_breaks_consensus(first: int) -> None:
     answered = 0
     for seed in range(first, first + CHUNK):

@@ -46,7 +46,7 @@ class World:
         self._short_reigns = self.random.random() < 0.4
         # Some worlds serve reads by leases, some pass proposals on.
         self.leases, self.forwarding = seed % 4 == 3, seed % 3 == 1
-        # Of the long soaks: faults that only befall who leads.
+        # Some worlds add faults that hit only the leader.
         self._hard_on_leaders = seed >= 500 and seed % 4 == 2
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
