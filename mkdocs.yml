@@ -8,6 +8,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 hooks: [tools/site/hooks.py]
+extra_css: [site.css]
 
 theme:
   name: material

@@ -10,6 +10,8 @@ import pytest
 
 from flota.cli.main import root
 from flota.lab.__main__ import lab
+from flota.stacks.compose.loading import Source, load
+from flota.stacks.translation.stack import translate
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -89,6 +91,21 @@ USERS_PAGES = [
     ROOT / "README.md",
     *(page for part in ("getting-started", "guides", "reference") for page in sorted((DOCS / part).glob("*.md"))),
 ]
+COMPOSE_EXAMPLES = [
+    pytest.param(example, id=page_name(page))
+    for page in USERS_PAGES
+    for example in re.findall(r"^```yaml\n(services:\n.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+]
+
+
+@pytest.mark.parametrize("example", COMPOSE_EXAMPLES)
+def test_compose_examples_load_without_warnings(example: str, tmp_path: Path) -> None:
+    for name in re.findall(r"file: ([\w./-]+)", example):
+        (tmp_path / name).write_text("content")
+    project = load([Source("compose.yml", example)], str(tmp_path), {"DB_PASSWORD": "secret"}, name="shop")
+    assert translate(project, "shop").warnings == []
+
+
 HISTORY = re.compile(
     r"\btests/|\btest_\w+|\ba050446|\b8374647|\bcommit `?[0-9a-f]{7}|(?<![\d.])0\.1\.0(?!\.?\d)"
     r"|\b(?:earlier|older) (?:release|flota|manager|worker|node)|feature level"
@@ -149,3 +166,20 @@ def test_lists_follow_a_blank_line(document: Path) -> None:
 def test_the_guides_can_be_read_in_an_hour() -> None:
     """Corner cases belong in the reference."""
     assert sum(len(page.read_text().split()) for page in (DOCS / "guides").glob("*.md")) < 12_000
+
+
+@pytest.mark.parametrize(
+    ("term", "guide"),
+    [
+        ("failover", "high-availability.md"),
+        ("failover", "volume-failover.md"),
+        ("fencing", "volume-failover.md"),
+        ("reverse proxy", "reverse-proxy.md"),
+        ("flapping", "high-availability.md"),
+        ("backup", "backups.md"),
+        ("rollback", "rollback.md"),
+    ],
+)
+def test_common_search_terms_are_in_a_heading_of_their_guide(term: str, guide: str) -> None:
+    """The site's search ranks headings first."""
+    assert any(term.replace(" ", "-") in anchor for anchor in anchors(DOCS / "guides" / guide))
