@@ -84,7 +84,7 @@ MOVED = {
     "manager.control.rules": "manager.operations.rules",
     "manager.control.signatures": "manager.operations.signatures",
     "manager.control.statuses": "manager.operations.statuses",
-    "manager.control.volume_events": "manager.volumes.events",
+    "manager.control.volume_events": "manager.store.volume_summaries",
     "manager.controllers.backups": "manager.volumes.backups",
     "manager.controllers.copies": "manager.volumes.copies",
     "manager.controllers.following": "manager.controllers.git_sync",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from flota.client.errors import Refused
 from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
+from flota.v1 import features
 from flota.v1.control_pb2 import GetClusterRequest, ListServicesRequest
 from flota.v1.specs_pb2 import ServiceSpec
 
@@ -32,9 +33,6 @@ async def fit_to_managers(control: ControlAsyncStub, spec: ServiceSpec) -> None:
     """A leader of an earlier release accepts newer routes, which then answer 403: simplify them. Raises Refused."""
     if not any(map(earlier_releases.needs_level, spec.routes)):
         return
-    level = (await control.GetCluster(GetClusterRequest())).cluster.feature_level
-    if level < earlier_releases.LEVEL and (what := earlier_releases.simplify_routes(spec)):
-        raise Refused(
-            f"service {spec.annotations.name}: {what} needs feature level {earlier_releases.LEVEL}, and the swarm has "
-            f"{level}: upgrade flota on all managers; the level rises ten minutes after the last"
-        )
+    cluster = (await control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(spec)):
+        raise Refused(f"service {spec.annotations.name}: {features.refusal(cluster, features.ROUTERS, what)}")

@@ -10,8 +10,6 @@ from flota.v1.objects_pb2 import Cluster, Service
 from flota.v1.specs_pb2 import DashboardConfig, SignOnConfig
 from flota.v1.users_pb2 import UserRole
 
-# The feature level of the route, single sign-on and sessions.
-LEVEL = 4
 USUAL_PORT = 8443
 # The path to which an OpenID provider sends browsers back.
 CALLBACK = "/sign-on/callback"

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from flota.specs.settings import SETTINGS
 from flota.specs.syntax.units import duration_message, nanoseconds_of
 from flota.specs.words import words_of
+from flota.v1.auth_pb2 import flota_only
 from flota.v1.types_pb2 import ConfigReference, FileTarget, GenericResource, Mount, SecretReference
 
 Json = dict[str, Any]
@@ -82,18 +83,6 @@ KEPT_EMPTY = frozenset({
     "ServiceSpec.follow_image",
     "ServiceSpec.update", "ServiceSpec.rollback", "ServiceSpec.endpoint", "TaskSpec.container", "TaskSpec.restart",
     "ContainerSpec.healthcheck", "SecretReference.file", "ConfigReference.file", "PlacementPreference.spread",
-})  # fmt: skip
-# Fields that Docker lacks: its clients drop them when they read a spec, change it and write it back.
-OURS = frozenset({
-    "ServiceSpec.depends_on", "ServiceSpec.rebalance", "ServiceSpec.routes", "ServiceSpec.sleep_after",
-    "ServiceSpec.schedule", "ServiceSpec.muted",
-    "ServiceSpec.stopped", "ServiceSpec.lost_after",
-    *(each.field.replace("task.container", "ContainerSpec") for each in SETTINGS if each.ours),
-    "ServiceSpec.release", "ServiceSpec.canary", "ServiceSpec.autoscale", "ServiceSpec.follow_image",
-    "HealthConfig.action", "UpdateConfig.deadline", "Mount.volume_on_loss",
-    "Mount.volume_copies", "Mount.volume_copy_every", "Mount.volume_copy_pause", "Mount.volume_lease",
-    "Mount.volume_node_affinity", "Placement.strategy", "PortConfig.host_address", "PortConfig.proxy_protocol",
-    "PortConfig.last_published_port", "PortConfig.interface", "ServiceSpec.balance", "ServiceSpec.backups",
 })  # fmt: skip
 # The fields that identify an item of a list across updates.
 _IDENTITY = {
@@ -317,7 +306,7 @@ def keep_ours(given: Given, asked: Message, stored: Message) -> None:
         for key in field.outer:
             here = here.part(key)
         name, value = _name(field.descriptor), getattr(stored, field.name)
-        if name in OURS:
+        if field.descriptor.GetOptions().Extensions[flota_only]:
             if not here.has(field.key):
                 _copy(asked, field.descriptor, value)
         elif field.is_part:

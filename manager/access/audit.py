@@ -20,7 +20,7 @@ from flota.manager.store import Store, StoreError, Transaction
 from flota.rpc.auth.callers import Caller
 from flota.rpc.contract import Method
 from flota.rpc.errors import FlotaError
-from flota.v1 import audit_pb2_grpc
+from flota.v1 import audit_pb2_grpc, features
 from flota.v1.audit_pb2 import AuditPage, AuditRecord, ListAuditRequest, ListAuditResponse
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.backups_pb2 import BackupLocation
@@ -34,8 +34,6 @@ PAGE, PAGES = 100, 100
 _MOMENT = 1.0
 _RETRY = 2.0
 _LONGEST = 300
-# The feature level from which on there is an audit log.
-_LEVEL = 3
 # Records of small pages that one transaction merges.
 _MAX_MERGED = 500
 _NAMING_FIELDS = ("name", "stack", "task", "task_id", "reference")
@@ -96,9 +94,8 @@ class Audit(audit_pb2_grpc.AuditServicer):
 
     def write_with(self, tx: Transaction, caller: Caller, actions: Sequence[Action]) -> bool:
         """Add the records of `actions` to the transaction that makes them; returns whether it did."""
-        cluster = next(iter(tx.clusters), None)
         changes = any(action.kind != StoreAction.KIND_REQUIRE for action in tx.actions.values())
-        if not actions or not changes or cluster is None or cluster.feature_level < _LEVEL:
+        if not actions or not changes or not features.supports(tx.cluster, features.AUDIT_LOG):
             return False
         tx.create(AuditPage(id=new_id(), records=[self._record(caller, action) for action in actions]))
         return True
@@ -181,7 +178,7 @@ class Audit(audit_pb2_grpc.AuditServicer):
 
 def write_own(tx: Transaction, id: str, action: Action, at: float) -> None:
     """Add the record of a change that the leader makes by itself to the transaction that makes it."""
-    if any(cluster.feature_level >= _LEVEL for cluster in tx.clusters):
+    if features.supports(tx.cluster, features.AUDIT_LOG):
         record = AuditRecord(at=timestamp(at), who="leader", call=action.call, subject=_short(action.subject))
         tx.create(AuditPage(id=id, records=[record]))
 

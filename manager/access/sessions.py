@@ -17,8 +17,8 @@ from flota.rpc.answering import Audit
 from flota.rpc.auth.callers import Caller, current_caller
 from flota.rpc.contract import methods
 from flota.rpc.errors import FailedPrecondition, NotFound, PermissionDenied
-from flota.specs.dashboard import LEVEL, USER_NAME, host_of, invitation_url, rights_of
-from flota.v1 import sessions_pb2_grpc
+from flota.specs.dashboard import USER_NAME, host_of, invitation_url, rights_of
+from flota.v1 import features, sessions_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.sessions_pb2 import (
@@ -228,7 +228,7 @@ def _digest(token: str) -> str:
 
 
 def _with_route(tx: Transaction) -> Cluster:
-    tx.check_level("a session of the dashboard", LEVEL)
+    tx.check_feature(features.DASHBOARD_ACCESS, "a session of the dashboard")
     cluster = _copy(tx)
     if not host_of(cluster):
         raise FailedPrecondition("the dashboard has no route: an admin gives it one (flota dashboard --route HOST)")

@@ -22,7 +22,7 @@ from flota.rpc.contract import methods
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.dashboard import USER_NAME
 from flota.specs.ownership import HOOK_USER
-from flota.v1 import users_pb2_grpc
+from flota.v1 import features, users_pb2_grpc
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.users_pb2 import (
@@ -53,8 +53,6 @@ from flota.v1.users_pb2 import (
 MAX_USERS = 1000
 # Seconds for which the audit record of a machine's own call waits for its result. A later failure is another record.
 _RESULT_WITHIN = 5.0
-# The feature level from which all managers know a user by more than one certificate.
-_RENEWAL_LEVEL = 4
 _MAX_CERTIFICATE = datetime.timedelta(days=3650)
 
 
@@ -89,7 +87,7 @@ class Users(users_pb2_grpc.UsersServicer):
                 )
             user = _add(cluster, request.name, request.role, request.stacks, now)
             if life is not None:
-                tx.check_level("a certificate with a life of its own", _RENEWAL_LEVEL)
+                tx.check_feature(features.USER_CERTIFICATES, "a certificate with a life of its own")
                 user.fixed_end = True
             chain = user_certificates.issue(cluster, user, request.csr, now, life)
             tx.update(cluster)
@@ -102,7 +100,7 @@ class Users(users_pb2_grpc.UsersServicer):
         life = _certificate_life(request)
 
         def certify(tx: Transaction) -> CreateUserResponse:
-            tx.check_level("a further certificate of a user", _RENEWAL_LEVEL)
+            tx.check_feature(features.USER_CERTIFICATES)
             cluster = _copy(tx)
             if (user := cluster.users.get(request.name)) is None:
                 raise NotFound(f"user {request.name} not found")
@@ -118,7 +116,7 @@ class Users(users_pb2_grpc.UsersServicer):
         life = request.life.seconds if request.HasField("life") else invitations.DEFAULT_LIFE
 
         def invite(tx: Transaction) -> InviteUserResponse:
-            tx.check_level("an invitation", _RENEWAL_LEVEL)
+            tx.check_feature(features.INVITATIONS)
             cluster, now = _copy(tx), self._clock.now()
             user = cluster.users.get(request.name)
             if user is None:
@@ -199,7 +197,7 @@ class Users(users_pb2_grpc.UsersServicer):
                 answer.expires_at.FromDatetime(certificate.not_valid_after_utc)
                 answer.former_root = not user_certificates.is_of_newest_root(cluster, certificate)
                 is_due = user_certificates.is_due(cluster, user, certificate, self._clock.now())
-                answer.renew = is_due and not user.fixed_end and cluster.feature_level >= _RENEWAL_LEVEL
+                answer.renew = is_due and not user.fixed_end and features.supports(cluster, features.USER_CERTIFICATES)
         return answer
 
     async def RenewCertificate(self, request: RenewCertificateRequest, context: Any) -> RenewCertificateResponse:
@@ -209,7 +207,7 @@ class Users(users_pb2_grpc.UsersServicer):
             raise FailedPrecondition("only a user's certificate is renewed this way")
 
         def renew(tx: Transaction) -> RenewCertificateResponse:
-            tx.check_level("renewing a user's certificate", _RENEWAL_LEVEL)
+            tx.check_feature(features.USER_CERTIFICATES, "renewing a user's certificate")
             current_rights(tx, caller)
             cluster = _copy(tx)
             if cluster.users[caller.user].fixed_end:

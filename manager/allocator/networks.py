@@ -15,6 +15,7 @@ from collections.abc import Iterable
 
 from flota.manager.allocator.addresses import Exhausted, Numbers, Subnet, Taken
 from flota.specs.networks.subnets import DEFAULT_LENGTH, DEFAULT_POOLS, INGRESS_SUBNET, IPV6_LENGTH, Pools, is_chosen
+from flota.v1 import features
 from flota.v1.address_ranges import first_free, parsed
 from flota.v1.network_options import is_in_lan
 from flota.v1.objects_pb2 import Cluster, Network
@@ -25,7 +26,6 @@ LAST_VNI = (1 << 24) - 1
 # IPv4 addresses up to which a network grows, and the feature level that it needs: workers of the first release give
 # running tasks no way to another subnet.
 LARGEST = 1 << 16
-_SINCE = 3
 
 
 _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -276,7 +276,7 @@ def _subnets(network: Network) -> list[Subnet]:
 
 def may_grow(network: Network, cluster: Cluster | None) -> bool:
     """Whether it gets further IPv4 subnets when it is full: no one asked for those it has, or for a part of them."""
-    return cluster is not None and cluster.feature_level >= _SINCE and is_chosen(network)
+    return features.supports(cluster, features.NETWORK_GROWTH) and is_chosen(network)
 
 
 def _asked(network: Network) -> list[IpamConfig]:

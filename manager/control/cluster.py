@@ -12,7 +12,6 @@ from flota.manager.control.base import ControlBase
 from flota.manager.controllers.addresses.grants import fits
 from flota.manager.operations.dashboard import admit_dashboard
 from flota.manager.operations.operation import check_version
-from flota.manager.operations.registries import check_policy_known
 from flota.manager.operations.rules import check_cluster_spec
 from flota.manager.operations.signatures import check_required
 from flota.manager.operations.subnets import change_subnets
@@ -21,6 +20,7 @@ from flota.manager.store import Transaction
 from flota.rpc.auth.tokens import JoinToken
 from flota.rpc.auth.unlock_keys import new_unlock_key, unlock_key_text
 from flota.rpc.errors import FailedPrecondition, InvalidArgument, Unsupported
+from flota.v1 import features
 from flota.v1.control_pb2 import (
     GetClusterRequest,
     GetClusterResponse,
@@ -71,21 +71,10 @@ class ClusterCalls(ControlBase):
                 name = request.spec.annotations.name
                 if name and name != stored.spec.annotations.name:
                     raise Unsupported(f"the cluster cannot be renamed to {name!r}")
-                check_policy_known(tx, request.spec)
-                check_required(tx, request.spec)
-                if request.spec.HasField("lost_after"):
-                    tx.check_level("--lost-after", 4)
-                if request.spec.volume_on_loss:
-                    tx.check_level("--volume-on-loss", 4)
+                for feature in features.used_by(request.spec, stored.spec):
+                    tx.check_feature(feature)
+                check_required(request.spec)
                 check_tunnels(tx, request.spec.node_tunnels, stored.spec.node_tunnels)
-                if request.spec.volume_move_rate:
-                    tx.check_level("--volume-move-bwlimit", 4)
-                if request.spec.raft.election_tick or request.spec.raft.heartbeat_tick:
-                    tx.check_level("a tick of Raft other than the default", 4)
-                if request.spec.trusted_proxies:
-                    tx.check_level("a trusted proxy", 4)
-                if request.spec.acme.eab_secret or request.spec.acme.profile:
-                    tx.check_level("an external account binding or a profile for ACME", 4)
                 known = stored.spec.floating_addresses
                 _check_floating_addresses(tx, (one for one in request.spec.floating_addresses if one not in known))
                 changed.spec.CopyFrom(default_spec(request.spec))
@@ -130,9 +119,8 @@ class ClusterCalls(ControlBase):
 
 
 def _check_floating_addresses(tx: Transaction, addresses: Iterable[str]) -> None:
-    """Of those that are new. Raises InvalidArgument, FailedPrecondition (not all managers know of such addresses)."""
+    """Raises InvalidArgument for an address that is a node's own, or is in no node's subnet."""
     for address in addresses:
-        tx.check_level("a floating address", 3)
         ip = str(ip_interface(address).ip)
         owner = next((node for node in tx.nodes if node.status.address == ip), None)
         if owner is not None:

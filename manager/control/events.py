@@ -10,7 +10,7 @@ from typing import Any
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.control.base import ControlBase
-from flota.manager.control.event_summaries import KINDS, summarize
+from flota.manager.control.event_summaries import KINDS_WITH_EVENTS, summarize
 from flota.manager.control.watch import EventBuffer, Selection
 from flota.rpc.errors import InvalidArgument
 from flota.v1.control_pb2 import EventsRequest
@@ -39,7 +39,7 @@ class Events(ControlBase):
         if since is not None and until is not None and until < since:
             raise InvalidArgument("since is later than until")
         store = await self._fresh()
-        with store.watch(*KINDS, after=store.kept_since if since is not None else None) as watcher:
+        with store.watch(*KINDS_WITH_EVENTS, after=store.kept_since if since is not None else None) as watcher:
             before, past = store.earlier_events if since is not None else (), watcher.take()
             buffer = EventBuffer(self.max_waiting)
             self._streams.add(buffer)

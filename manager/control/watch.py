@@ -25,14 +25,7 @@ MAX_WAITING = 20_000
 # Changes in one message, for clients that accept several; fewer when objects are large.
 _BATCH = 500
 _BATCH_BYTES = 1 << 20
-
-
-# The audit log is for admins only (manager/access/audit.py). Stacks have calls of their own (stacks.py).
-_WATCHABLE = (
-    frozenset(KINDS)
-    - {"notifier", "backup_target", "backup_status", "followed_stack", "problem"}
-    - {"audit_page", "stack", "stack_revision", "stack_run", "stack_batch", "volume_home"}
-)
+_WATCHABLE = tuple(kind.word for kind in KINDS.values() if kind.watchable)
 
 
 class Selection:
@@ -164,15 +157,13 @@ class Watch(ControlBase):
 
 
 def _existing(store: Store, selection: Selection) -> list[StoreObject]:
-    tables: dict[str, Iterable[StoreObject]] = {
-        "node": store.nodes, "network": store.networks, "secret": store.secrets, "config": store.configs,
-        "cluster": store.clusters, "service": store.services, "task": store.tasks, "service_history": store.histories,
-    }  # fmt: skip
+    # Services and tasks come after the objects that they refer to.
+    words = sorted(_WATCHABLE, key=lambda word: word in ("service", "task", "service_history"))
     return [
         thing
-        for word in tables
+        for word in words
         if not selection.words or word in selection.words
-        for thing in tables[word]
+        for thing in store.table(KINDS[word].message)
         if selection.takes(word, thing)
     ]
 

@@ -21,6 +21,7 @@ from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import FlotaError, Unavailable
 from flota.specs.rollout import canaries
 from flota.specs.services.replicas import replicas_of
+from flota.v1 import features
 from flota.v1.load_pb2 import ReportLoadRequest, ReportLoadResponse
 from flota.v1.load_pb2_grpc import LoadServicer
 from flota.v1.objects_pb2 import Node, Service
@@ -35,7 +36,6 @@ _POLL_INTERVAL, _INTERVAL, _INTERVAL_PER_NODE = 1.0, 2.0, 0.02
 _FRESH_FOR = 2.5
 # Seconds for which a canary's requests gather. Each write makes a user's update of the service meet a newer version.
 _GATHER = 10.0
-_REPORTS_NO_LOAD = "0.1.0"
 
 
 @dataclass
@@ -191,5 +191,5 @@ def _matters_now(service: Service, counts: Gate, now: float) -> bool:
 def _may_hide_requests(node: Node) -> bool:
     """Whether its front door may answer requests that the leader does not hear of."""
     if node.status.state == NodeState.NODE_STATE_READY:
-        return node.description.engine.version == _REPORTS_NO_LOAD
+        return not features.supports(node, features.LOAD_REPORTS)
     return node.status.state != NodeState.NODE_STATE_DOWN

@@ -7,7 +7,7 @@ from random import Random
 from typing import Any
 
 from flota.manager.clock import Clock
-from flota.manager.dispatcher.images.holders import IDS_SINCE, ImageHolders
+from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.needed import NeededImages
 from flota.manager.dispatcher.images.registry_auth import Helpers
 from flota.manager.dispatcher.reports import ReportStream, heartbeat_response
@@ -16,7 +16,7 @@ from flota.manager.store import Store
 from flota.manager.volumes.users import services_naming, writers_of_copies
 from flota.rpc.auth.callers import current_caller
 from flota.rpc.errors import Unavailable, Unsupported
-from flota.v1 import dispatcher_pb2_grpc
+from flota.v1 import dispatcher_pb2_grpc, features
 from flota.v1.auth_pb2 import Caller as Kind
 from flota.v1.dispatcher_pb2 import (
     AnnounceRestartRequest,
@@ -228,7 +228,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """
         term, caller = self._now(), current_caller()
         cluster = self._store.cluster
-        if not request.reference.startswith("sha256:") and (cluster is None or cluster.feature_level < IDS_SINCE):
+        if not request.reference.startswith("sha256:") and not features.supports(cluster, features.IMAGE_IDS):
             raise Unsupported("images are called by their ids ten minutes after the last manager was upgraded")
         if caller.kind == Kind.CALLER_WORKER and not term.runs(caller.node_id, request.reference):
             return GetImageHoldersResponse()

@@ -4,6 +4,7 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists
 from flota.specs.limits import ALL_OF_NODE
 from flota.specs.words import word
+from flota.v1 import features
 from flota.v1.objects_pb2 import Service
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import PortConfig
@@ -12,30 +13,11 @@ _INGRESS = PortConfig.PUBLISH_MODE_INGRESS
 
 
 def check_known_to_all(tx: Transaction, spec: ServiceSpec) -> None:
-    """Raises FailedPrecondition while a manager does not know something that the spec says."""
-    if any(port.host_address for port in spec.endpoint.ports):
-        # A manager that ignores it would open the port on all addresses.
-        tx.check_level("a port that is published on one address", 2)
-    if any(port.interface for port in spec.endpoint.ports):
-        tx.check_level("a port that is published on one interface", 3)
+    """Raises FailedPrecondition if the spec uses a feature that a manager would ignore."""
+    for feature in features.used_by(spec):
+        tx.check_feature(feature)
     if any(one.count == ALL_OF_NODE for one in spec.task.resources.reservations.generic):
-        tx.check_level("all of a node's generic resources of a kind", 3)
-    if spec.update.HasField("deadline") or spec.rollback.HasField("deadline"):
-        tx.check_level("a deadline for updates", 4)
-    if spec.muted:
-        tx.check_level("--notify off", 4)
-    if spec.HasField("schedule"):
-        tx.check_level("a schedule", 4)
-    if spec.release.command or spec.canary.steps or spec.autoscale.max_replicas:
-        tx.check_level("a release command, a canary or autoscaling", 4)
-    if spec.HasField("follow_image"):
-        tx.check_level("--follow-image", 4)
-    if spec.HasField("lost_after"):
-        tx.check_level("--lost-after", 4)
-    if any(mount.volume_on_loss for mount in spec.task.container.mounts):
-        tx.check_level("on-loss of a mount", 4)
-    if any(mount.volume_copies or mount.HasField("volume_lease") for mount in spec.task.container.mounts):
-        tx.check_level("a mount with copies or a lease", 4)
+        tx.check_feature(features.ALL_GENERIC_RESOURCES)
 
 
 def check_ports_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:

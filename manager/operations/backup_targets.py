@@ -11,6 +11,7 @@ from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument,
 from flota.specs.errors import SpecError, did_you_mean
 from flota.specs.ownership import BACKUP_SECRET
 from flota.specs.volumes.backup_rules import check_plan
+from flota.v1 import features
 from flota.v1.backups_pb2 import BackupRepository, BackupTarget
 from flota.v1.objects_pb2 import Secret
 from flota.v1.specs_pb2 import ServiceSpec
@@ -51,7 +52,7 @@ def set_target(tx: Transaction, op: Operation, asked: BackupTarget) -> None:
     Raises InvalidArgument, NotFound, AlreadyExists, FailedPrecondition, OutOfSequence.
     """
     op.record("SetBackupTarget", asked.name)
-    tx.check_level("a backup target", 4)
+    tx.check_feature(features.BACKUPS)
     _check(tx, asked)
     target = copy.deepcopy(asked)
     if asked.meta.HasField("version"):
@@ -114,9 +115,8 @@ def remove_target(tx: Transaction, op: Operation, name: str) -> None:
 
 
 def require_targets(tx: Transaction, op: Operation, spec: ServiceSpec) -> None:
-    """The targets of a service's plans exist. Raises NotFound, FailedPrecondition (the feature level)."""
+    """The targets of a service's plans exist. Raises NotFound."""
     for plan in spec.backups:
-        tx.check_level("a backup of a volume", 4)
         target = find_target(tx, plan.to)
         tx.require(target)
         op.claim.add(target.id)

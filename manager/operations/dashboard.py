@@ -3,7 +3,7 @@
 from flota.manager.access.sessions import follow_provider
 from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition
-from flota.specs.dashboard import LEVEL, host_of
+from flota.specs.dashboard import host_of
 from flota.v1.objects_pb2 import Cluster
 from flota.v1.specs_pb2 import DashboardConfig
 from flota.v1.types_pb2 import PortConfig
@@ -12,11 +12,9 @@ from flota.v1.types_pb2 import PortConfig
 def admit_dashboard(tx: Transaction, changed: Cluster, stored: Cluster) -> None:
     """Keep the secret that clients never see, and end the sessions and rights that the change outdates.
 
-    Raises FailedPrecondition (feature level, ingress network), AlreadyExists (a service has the host or the port).
+    Raises FailedPrecondition (ingress network), AlreadyExists (a service has the host or the port).
     """
     new, old = changed.spec.dashboard, stored.spec.dashboard
-    if new.route or new.sign_on.issuer:
-        tx.check_level("a route or single sign-on of the dashboard", LEVEL)
     is_same_client = (new.sign_on.issuer, new.sign_on.client_id) == (old.sign_on.issuer, old.sign_on.client_id)
     if is_same_client and new.sign_on.issuer and not new.sign_on.client_secret:
         new.sign_on.client_secret = old.sign_on.client_secret

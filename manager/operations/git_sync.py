@@ -7,6 +7,7 @@ from flota.manager.access.permissions import check_stack, may_read_secret
 from flota.manager.operations.operation import Operation
 from flota.manager.store import Transaction
 from flota.rpc.errors import NotFound, PermissionDenied
+from flota.v1 import features
 from flota.v1.following_pb2 import FollowedStack, FollowSpec
 
 
@@ -28,7 +29,7 @@ def secret_data(tx: Transaction, op: Operation, name: str) -> bytes:
 def check_may_follow(tx: Transaction, op: Operation, name: str, spec: FollowSpec) -> None:
     """Raises FailedPrecondition, NotFound, PermissionDenied."""
     op.record("FollowStack", name)
-    tx.check_level("a stack that follows a repository", 4)
+    tx.check_feature(features.FOLLOWED_STACKS)
     check_stack(op.caller_in(tx), name)
     for secret in (spec.git_secret, spec.age_secret, spec.webhook_secret, spec.registry_secret):
         secret_data(tx, op, secret)

@@ -8,14 +8,11 @@ from collections.abc import Iterable
 from typing import TypeVar
 
 from flota.manager.store import Reader
-from flota.manager.store.schema import BackupObject, StackObject, StoreObject
+from flota.manager.store.schema import StoreObject, kind_of
 from flota.rpc.errors import InvalidArgument, NotFound
-from flota.v1.audit_pb2 import AuditPage
 from flota.v1.control_pb2 import ListFilters
-from flota.v1.notifications_pb2 import Notifier
-from flota.v1.objects_pb2 import Cluster, Config, Network, Node, Secret, Service, ServiceHistory, Task, VolumeHome
-from flota.v1.problems_pb2 import Problem
-from flota.v1.task_states import slot_name, task_name
+from flota.v1.objects_pb2 import Config, Network, Node, Secret, Service, Task
+from flota.v1.task_states import slot_name
 
 M = TypeVar("M", Node, Service, Task, Network, Secret, Config)
 
@@ -48,25 +45,16 @@ def _named(table: Reader[M], word: str, name: str) -> list[M]:
 
 
 def name_of(thing: StoreObject) -> str:
-    """The name people know an object by."""
-    if isinstance(thing, Task):
-        return task_name(thing)
-    if isinstance(thing, Node):
-        return thing.description.hostname
-    if isinstance(thing, Notifier | AuditPage | StackObject | VolumeHome | BackupObject | Problem):
-        return ""
-    if isinstance(thing, ServiceHistory):
-        return thing.revisions[-1].spec.annotations.name if thing.revisions else ""
-    return thing.spec.annotations.name
+    """The name that users know an object by; empty if its kind has none."""
+    kind = kind_of(thing)
+    name = kind.display_name or kind.name
+    return name(thing) if name else ""
 
 
 def labels_of(thing: StoreObject) -> dict[str, str]:
-    """The labels a user gave."""
-    if isinstance(thing, Task):
-        return dict(thing.service_annotations.labels)
-    if isinstance(thing, Notifier | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject | Problem):
-        return {}
-    return dict(thing.spec.annotations.labels)
+    """The labels that a user gave an object."""
+    labels = kind_of(thing).labels
+    return dict(labels(thing)) if labels else {}
 
 
 def matching(things: Iterable[M], filters: ListFilters) -> list[M]:
@@ -93,9 +81,7 @@ def _answers_to(thing: StoreObject) -> set[str]:
             thing.service_annotations.name,
             f"{thing.service_annotations.name}.{slot_name(thing.slot) or thing.node_id}",
         }
-    elif not isinstance(
-        thing, Notifier | Cluster | ServiceHistory | AuditPage | StackObject | VolumeHome | BackupObject | Problem
-    ):
+    elif isinstance(thing, Node):
         names.add(thing.spec.annotations.name)
     return names - {""}
 

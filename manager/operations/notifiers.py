@@ -11,6 +11,7 @@ from flota.manager.store import Transaction
 from flota.rpc.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from flota.specs.errors import did_you_mean
 from flota.specs.notifications import TOPICS
+from flota.v1 import features
 from flota.v1.front_door import NOTIFIER, PURPOSE
 from flota.v1.notifications_pb2 import Notifier
 from flota.v1.objects_pb2 import Secret
@@ -43,7 +44,7 @@ def create_notifier(tx: Transaction, op: Operation, id: str, name: str, url: str
     name = name or _free(scheme, tx.notifiers.by_name)
     op.record("CreateNotifier", name)
     _check_admin(tx, op)
-    tx.check_level("a notifier", 4)
+    tx.check_feature(features.NOTIFIERS)
     op.serialize()
     if tx.notifiers.by_name(name) is not None:
         raise AlreadyExists(f"notifier name {name!r} is taken")

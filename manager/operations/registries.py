@@ -3,7 +3,7 @@
 from flota.manager.store import Transaction
 from flota.rpc.errors import InvalidArgument
 from flota.specs.rules.images import comes_from
-from flota.v1.specs_pb2 import ClusterSpec, ServiceSpec
+from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import Mount
 
 # An error stays a line that can be read, and sent.
@@ -35,11 +35,3 @@ def images_of(spec: ServiceSpec) -> list[str]:
     """What it runs, and what is mounted."""
     container = spec.task.container
     return [container.image, *(mount.source for mount in container.mounts if mount.type == Mount.TYPE_IMAGE)]
-
-
-def check_policy_known(tx: Transaction, spec: ClusterSpec) -> None:
-    """An older manager that leads would let every image in, and tell nodes of no mirror. Raises FailedPrecondition."""
-    if spec.allowed_registries:
-        tx.check_level("a list of allowed registries", 3)
-    if spec.registry_mirrors or spec.insecure_registries:
-        tx.check_level("a registry mirror or insecure registry of the swarm", 4)

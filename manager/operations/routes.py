@@ -10,30 +10,21 @@ from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
 from flota.specs.routing.resolving import route_warnings as warnings_of_resolved
 from flota.specs.rules.routes import route_key
+from flota.v1 import features
 from flota.v1.front_door import BY_SERVER_NAME, LARGEST_PAGE, PAGE, PORTS, PURPOSE, USERS, place_of
 from flota.v1.objects_pb2 import Config, Node, Secret, Service
 from flota.v1.routes_pb2 import HttpRoute
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState, PortConfig
 
-# The feature level from which on services may have routes.
-LEVEL = 2
-# The same for fields that were added to routes later.
-NEWER_LEVEL = 3
-
 
 def check_routes_free(tx: Transaction, service_id: str, spec: ServiceSpec) -> None:
     """A host and path lead to one service. Raises AlreadyExists, FailedPrecondition."""
     if not spec.routes:
         return
-    tx.check_level("a route", LEVEL)
-    if spec.HasField("sleep_after"):
-        tx.check_level("a service that sleeps", NEWER_LEVEL)
-    if any(route.access_log for route in spec.routes):
-        tx.check_level("an access log", NEWER_LEVEL)
-    if any(route.maintenance for route in spec.routes):
-        tx.check_level("a route in maintenance", NEWER_LEVEL)
-    _check_newest(tx, spec)
+    # Routers without guards become the plain routes that managers of earlier releases understand.
+    if not features.supports(tx.cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(spec)):
+        tx.check_feature(features.ROUTERS, what)
     for route in spec.routes:
         _check_named(tx, route)
     for host in filter(None, map(host_of, tx.clusters)):
@@ -63,13 +54,6 @@ def _collide(one: HttpRoute, other: HttpRoute) -> bool:
     return earlier_releases.is_plain(one) and earlier_releases.is_plain(other)
 
 
-def _check_newest(tx: Transaction, spec: ServiceSpec) -> None:
-    """While the cluster has managers of earlier releases, routers without guards become the routes that those know."""
-    level = next((cluster.feature_level for cluster in tx.clusters), 0)
-    if level < earlier_releases.LEVEL and (what := earlier_releases.simplify_routes(spec)):
-        tx.check_level(what, earlier_releases.LEVEL)
-
-
 def _check_named(tx: Transaction, route: HttpRoute) -> None:
     """What a route names is there, and made for that: nodes get nothing else. Raises NotFound, FailedPrecondition."""
     for word, view, name, purpose in (
@@ -78,7 +62,6 @@ def _check_named(tx: Transaction, route: HttpRoute) -> None:
     ):
         if not name:
             continue
-        tx.check_level(f"a route with a {word}", NEWER_LEVEL)
         found = view.by_name(name)
         if found is None:
             raise NotFound(f"{word} {name} of route {place_of(route)} not found")

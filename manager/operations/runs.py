@@ -13,13 +13,13 @@ from flota.specs.errors import BadValue, SpecError
 from flota.specs.rules.schedules import check_schedule
 from flota.specs.schedules import ENABLE, asks_for_runs, is_enabled_by_labels, run_name, schedule_of
 from flota.specs.services.service_tasks import is_scheduled
+from flota.v1 import features
 from flota.v1.objects_pb2 import ScheduleStatus, Service
 from flota.v1.schedules_pb2 import JobRun, Schedule
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import TaskState, Version
 
-LEVEL = 4
 KEPT_RUNS = 20
 _MAX_MESSAGE = 300
 
@@ -53,7 +53,7 @@ def follow_spec(tx: Transaction, op: Operation, changed: Service, stored: Servic
 
 
 def is_supported(tables: ReadTables) -> bool:
-    return any(cluster.feature_level >= LEVEL for cluster in tables.clusters)
+    return any(features.supports(cluster, features.SCHEDULES) for cluster in tables.clusters)
 
 
 def _check_labels(spec: ServiceSpec) -> None:

@@ -35,6 +35,7 @@ from flota.specs.ownership import HOOK_SERVICE
 from flota.specs.rollout.canaries import comparison
 from flota.specs.rules.routes import route_key
 from flota.specs.services.service_tasks import is_job, is_outdated, is_scheduled
+from flota.v1 import features
 from flota.v1.made_up_names import made_up_name
 from flota.v1.objects_pb2 import Service
 from flota.v1.releases_pb2 import Gate
@@ -135,7 +136,7 @@ def _storable(tx: Transaction, as_given: bytes) -> bytes:
     """Nothing below feature level 4. Raises InvalidArgument."""
     if len(as_given) > _LARGEST_AS_GIVEN:
         raise InvalidArgument.of("as_given", f"{len(as_given)} bytes", f"at most {_LARGEST_AS_GIVEN} are allowed")
-    return as_given if tx.level >= 4 else b""
+    return as_given if features.supports(tx.cluster, features.SPEC_AS_GIVEN) else b""
 
 
 def _note_follower(tx: Transaction, op: Operation, service: Service, stored: Service | None) -> None:
@@ -173,7 +174,7 @@ def pause_update(tx: Transaction, op: Operation, reference: str) -> Service:
     stored = _stored(tx, op, "PauseUpdate", reference)
     if update_status.is_paused(stored):
         return stored
-    tx.check_level("pausing an update", 4)
+    tx.check_feature(features.PAUSED_UPDATES)
     service = stored
     if not update_status.is_under_way(stored):
         if not _is_about_to_update(tx, stored) and not gate_status.is_closed(stored):

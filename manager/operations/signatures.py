@@ -130,9 +130,7 @@ def load_key(pem: bytes) -> _Key:
     return key
 
 
-def check_required(tx: Transaction, spec: ClusterSpec) -> None:
-    """Raises InvalidArgument, and FailedPrecondition: an older manager that leads would let every image in."""
+def check_required(spec: ClusterSpec) -> None:
+    """Raises InvalidArgument unless the key of each required signature can be loaded."""
     for one in spec.required_signatures:
         load_key(one.public_key)
-    if spec.required_signatures:
-        tx.check_level("required signatures", 3)

@@ -20,6 +20,7 @@ from flota.specs.networks.subnets import (
     subnets_of,
     why_unusable,
 )
+from flota.v1 import features
 from flota.v1.address_ranges import Range, collapsed, parsed, ranges_of
 from flota.v1.control_pb2 import SubnetChange
 from flota.v1.objects_pb2 import Cluster, Network
@@ -28,7 +29,7 @@ from flota.v1.types_pb2 import IpamConfig
 
 def change_subnets(tx: Transaction, cluster: Cluster, change: SubnetChange) -> None:
     """Apply `change` to `cluster`, a copy that the caller stores. Raises InvalidArgument, FailedPrecondition."""
-    tx.check_level("a change of address pools or subnets", 4)
+    tx.check_feature(features.SUBNET_CHANGES)
     if change.address_pools or change.subnet_length:
         _set_pools(cluster, change)
     networks, pools = list(tx.networks), Pools.of(cluster)

@@ -13,7 +13,6 @@ def check_tunnels(tx: Transaction, wanted: NodeTunnels.ValueType, before: NodeTu
     """
     if wanted in (NodeTunnels.NODE_TUNNELS_UNSPECIFIED, before):
         return
-    tx.check_level("--node-tunnels", 4)
     nodes = [node for node in tx.nodes if node.description.engine.version]
     if not has_tunnels(wanted) or before == NodeTunnels.NODE_TUNNELS_REQUIRED or all(map(is_inside, nodes)):
         return

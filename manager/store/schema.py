@@ -1,18 +1,20 @@
-"""Which kinds of objects the store keeps, and by what each is found.
+"""The kinds of objects in the store. One `Kind` holds all that generic code needs to know about a kind.
 
 A kind's word ("task") is the name of its field in `Object` (proto/flota/v1/store.proto). An index maps an object to
 the keys it is found under; keys are read from the object alone, so every replica builds the same index.
 """
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from flota.manager.store import summaries
 from flota.specs.ownership import STACK
 from flota.specs.schedules import is_swarm_cronjob
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_copied, is_leased
 from flota.specs.volumes.writers import lasting_volumes
+from flota.v1 import features
 from flota.v1.audit_pb2 import AuditPage
 from flota.v1.backups_pb2 import BackupStatus, BackupTarget
 from flota.v1.following_pb2 import FollowedStack
@@ -22,14 +24,12 @@ from flota.v1.problems_pb2 import Problem
 from flota.v1.specs_pb2 import TaskSpec
 from flota.v1.stack_pb2 import Stack, StackBatch, StackRun, StoredRevision
 from flota.v1.store_pb2 import Object
+from flota.v1.task_states import task_name
 from flota.v1.types_pb2 import TaskState
 from flota.v1.volume_moves import is_moving, is_unfinished
 
-StackObject = Stack | StoredRevision | StackRun | StackBatch | FollowedStack
-BackupObject = BackupTarget | BackupStatus
 StoreObject = (
-    Notifier
-    | Node
+    Node
     | Service
     | Task
     | Network
@@ -38,9 +38,15 @@ StoreObject = (
     | Config
     | ServiceHistory
     | AuditPage
-    | StackObject
+    | Notifier
+    | BackupTarget
+    | BackupStatus
+    | Stack
+    | StoredRevision
+    | StackRun
+    | StackBatch
+    | FollowedStack
     | VolumeHome
-    | BackupObject
     | Problem
 )
 Keys = Callable[[Any], Iterable[Hashable]]
@@ -48,16 +54,25 @@ Keys = Callable[[Any], Iterable[Hashable]]
 
 @dataclass(frozen=True)
 class Kind:
-    """One kind of object: its word, its message, the name that must be unique (if any) and its indices."""
+    """A kind of object. By default it has no name, no labels and no events, and clients cannot watch it."""
 
     word: str
     message: type[Any]
+    # Its name, if that must be unique within the kind.
     name: Callable[[Any], str] | None = None
     indices: dict[str, Keys] = field(default_factory=dict)
     # The keys of all indices at once, in their order, for kinds where a special function pays off.
     keys: Callable[[Any], list[Iterable[Hashable]]] | None = None
-    # The cluster's feature level from which on there may be such objects (docs/internals/releases.md).
-    since: int = 0
+    # Writing such an object is refused until all managers support this feature.
+    feature: features.Feature | None = None
+    # The name that users know it by, if that is not the unique one.
+    display_name: Callable[[Any], str] | None = None
+    labels: Callable[[Any], Mapping[str, str]] | None = None
+    # Summarizes a change for `flota events`, under the type `event_type` or else `word`.
+    summary: Callable[[Any, summaries.Change], summaries.Summary] | None = None
+    event_type: str = ""
+    # Every user may read it through Control.Watch; access/redaction.py removes confidential fields.
+    watchable: bool = False
 
 
 def _published_ports(service: Any) -> set[Hashable]:
@@ -69,6 +84,15 @@ def _published_ports(service: Any) -> set[Hashable]:
 def _spec_name(thing: Any) -> str:
     name: str = thing.spec.annotations.name
     return name
+
+
+def _spec_labels(thing: Any) -> Mapping[str, str]:
+    labels: Mapping[str, str] = thing.spec.annotations.labels
+    return labels
+
+
+def _history_name(history: ServiceHistory) -> str:
+    return history.revisions[-1].spec.annotations.name if history.revisions else ""
 
 
 # Most have none of these, and tables keep what they are given: no sets for nothing.
@@ -178,6 +202,10 @@ KINDS: dict[str, Kind] = {
                 "tunnel_key": _tunnel_keys,
                 "volume": lambda node: {volume.name for volume in node.description.volumes},
             },
+            display_name=lambda node: node.description.hostname,
+            labels=_spec_labels,
+            summary=summaries.of_node,
+            watchable=True,
         ),
         Kind(
             "service",
@@ -194,6 +222,9 @@ KINDS: dict[str, Kind] = {
                 "copied": _asks_for_copies,
                 "backup_target": lambda service: {plan.to for plan in service.spec.backups} or (),
             },
+            labels=_spec_labels,
+            summary=summaries.of_service,
+            watchable=True,
         ),
         Kind(
             "task",
@@ -211,22 +242,44 @@ KINDS: dict[str, Kind] = {
                 "lease": _leases,
             },
             _task_keys,
+            display_name=task_name,
+            labels=lambda task: task.service_annotations.labels,
+            summary=summaries.of_task,
+            watchable=True,
         ),
-        Kind("network", Network, _spec_name),
-        Kind("cluster", Cluster, _spec_name),
-        Kind("secret", Secret, _spec_name),
-        Kind("config", Config, _spec_name),
-        Kind("service_history", ServiceHistory),
-        Kind("audit_page", AuditPage, since=3),
-        Kind("notifier", Notifier, lambda notifier: notifier.name, since=4),
-        Kind("problem", Problem, since=5),
-        Kind("backup_target", BackupTarget, lambda target: target.name, since=4),
-        Kind("backup_status", BackupStatus, since=4),
-        Kind("stack", Stack, lambda stack: stack.name, since=4),
-        Kind("stack_revision", StoredRevision, None, {"stack": lambda revision: (revision.stack,)}, since=4),
-        Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, since=4),
-        Kind("stack_batch", StackBatch, since=4),
-        Kind("followed_stack", FollowedStack, lambda stack: stack.name, since=4),
+        Kind("network", Network, _spec_name, labels=_spec_labels, summary=summaries.of_named, watchable=True),
+        Kind("cluster", Cluster, _spec_name, labels=_spec_labels, summary=summaries.of_cluster, watchable=True),
+        Kind("secret", Secret, _spec_name, labels=_spec_labels, summary=summaries.of_named, watchable=True),
+        Kind("config", Config, _spec_name, labels=_spec_labels, summary=summaries.of_named, watchable=True),
+        Kind("service_history", ServiceHistory, display_name=_history_name, watchable=True),
+        Kind("audit_page", AuditPage, feature=features.AUDIT_LOG),
+        Kind(
+            "notifier",
+            Notifier,
+            lambda notifier: notifier.name,
+            feature=features.NOTIFIERS,
+            summary=summaries.of_notifier,
+        ),
+        Kind("problem", Problem, feature=features.PROBLEM_LIST),
+        Kind("backup_target", BackupTarget, lambda target: target.name, feature=features.BACKUPS),
+        Kind("backup_status", BackupStatus, feature=features.BACKUPS, summary=summaries.of_backup, event_type="backup"),
+        Kind("stack", Stack, lambda stack: stack.name, feature=features.STACK_RUNS),
+        Kind(
+            "stack_revision",
+            StoredRevision,
+            None,
+            {"stack": lambda revision: (revision.stack,)},
+            feature=features.STACK_RUNS,
+        ),
+        Kind("stack_run", StackRun, None, {"stack": lambda run: (run.stack,)}, feature=features.STACK_RUNS),
+        Kind("stack_batch", StackBatch, feature=features.STACK_RUNS),
+        Kind(
+            "followed_stack",
+            FollowedStack,
+            lambda stack: stack.name,
+            feature=features.FOLLOWED_STACKS,
+            summary=summaries.of_followed_stack,
+        ),
         Kind(
             "volume_home",
             VolumeHome,
@@ -238,7 +291,9 @@ KINDS: dict[str, Kind] = {
                 "moving": lambda home: (True,) if is_unfinished(home.move) else (),
                 "target": lambda home: (home.move.target_id,) if is_moving(home) else (),
             },
-            since=4,
+            feature=features.VOLUME_HOMES,
+            summary=summaries.of_volume,
+            event_type="volume",
         ),
     )
 }
@@ -248,6 +303,16 @@ _WORDS: dict[type[Any], str] = {kind.message: kind.word for kind in KINDS.values
 def word_of(thing: StoreObject) -> str:
     """The kind's word for an object: "task" for a Task."""
     return _WORDS[type(thing)]
+
+
+def kind_of(thing: StoreObject) -> Kind:
+    """The kind of an object."""
+    return KINDS[word_of(thing)]
+
+
+def word_for(message: type[Any]) -> str:
+    """The kind's word for a message class."""
+    return _WORDS[message]
 
 
 def wrap(thing: StoreObject) -> Object:

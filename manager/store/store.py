@@ -20,10 +20,10 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from flota.manager.clock import Clock, SystemClock
 from flota.manager.store.recent_events import RecentEvents
-from flota.manager.store.schema import KINDS, Kind, StoreObject, wrap
+from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, wrap
 from flota.manager.store.streaming_decoder import whole_fields
 from flota.manager.store.tables import Table
-from flota.manager.store.transaction import Transaction
+from flota.manager.store.transaction import M, Transaction
 from flota.manager.store.unknown import closed, opened
 from flota.manager.store.watch import Event, Watcher, WatchHub
 from flota.v1.audit_pb2 import AuditPage
@@ -116,6 +116,10 @@ class Store:
         self.backup_targets: Table[BackupTarget] = self._tables["backup_target"]
         self.backup_statuses: Table[BackupStatus] = self._tables["backup_status"]
         self.problems: Table[Problem] = self._tables["problem"]
+
+    def table(self, message: type[M]) -> Table[M]:
+        """The table of any kind, by its message class. A new kind needs no attribute of its own."""
+        return self._tables[word_for(message)]
 
     @property
     def cluster(self) -> Cluster | None:

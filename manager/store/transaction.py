@@ -8,7 +8,7 @@ from collections.abc import Hashable, Iterator
 from typing import Any, Generic, TypeVar
 
 from flota.manager.clock import timestamp
-from flota.manager.store.schema import KINDS, Kind, StoreObject, word_of, wrap
+from flota.manager.store.schema import KINDS, Kind, StoreObject, word_for, word_of, wrap
 from flota.manager.store.tables import Table
 from flota.rpc.errors import FailedPrecondition
 from flota.v1.audit_pb2 import AuditPage
@@ -95,6 +95,10 @@ class Transaction:
         self.problems: View[Problem] = self._views["problem"]
         self.actions: dict[tuple[str, str], StoreAction] = {}
 
+    def table(self, message: type[M]) -> View[M]:
+        """The table of any kind, by its message class."""
+        return self._views[word_for(message)]
+
     def create(self, thing: StoreObject) -> None:
         """Add a new object. The store owns it from now on: do not change it afterwards."""
         self._write(StoreAction.KIND_CREATE, thing)
@@ -123,12 +127,6 @@ class Transaction:
             self.actions[key] = StoreAction(kind=StoreAction.KIND_REQUIRE, object=wrap(_key_only(thing)))
 
     @property
-    def level(self) -> int:
-        """The swarm's feature level."""
-        cluster = next(iter(self.clusters), None)
-        return cluster.feature_level if cluster is not None else 0
-
-    @property
     def cluster(self) -> Cluster | None:
         """The cluster object; None before the swarm is set up."""
         return next(iter(self.clusters), None)
@@ -138,19 +136,10 @@ class Transaction:
         if not supports(self.cluster, feature):
             raise FailedPrecondition(refusal(self.cluster, feature, what))
 
-    def check_level(self, what: str, since: int) -> None:
-        """Refuse what not all managers would understand. Raises FailedPrecondition."""
-        level = self.level
-        if level < since:
-            raise FailedPrecondition(
-                f"{what} needs feature level {since}, and the swarm has {level}: upgrade flota on all managers; "
-                "the level rises ten minutes after the last"
-            )
-
     def _write(self, kind: "StoreAction.Kind.ValueType", thing: StoreObject) -> None:
         word = word_of(thing)
-        if KINDS[word].since:
-            self.check_level(f"a {word}", KINDS[word].since)
+        if feature := KINDS[word].feature:
+            self.check_feature(feature, f"a {word}")
         self._views[word].record(thing.id, thing)
         self.actions[word, thing.id] = StoreAction(kind=kind, object=wrap(thing))
 

@@ -19,12 +19,11 @@ from flota.specs.constraints import node_fits
 from flota.specs.services.task_templates import expand
 from flota.specs.volumes.copies import is_copied
 from flota.specs.volumes.writers import is_only_writer, lasting_volumes, on_loss, written_alone
+from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task, VolumeHome, VolumeMove
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import Mount, NodeAvailability, NodeState, OnLoss, TaskState
 from flota.v1.volume_moves import is_moving
-
-_SINCE_LEVEL = 4
 
 
 def local_volumes(task: Task, tables: ReadTables) -> dict[str, Mount]:
@@ -321,7 +320,7 @@ def bound(demand: Demand, task: Task, tables: ReadTables) -> Demand:
 
 def is_stored(tables: ReadTables) -> bool:
     """Whether all managers know homes."""
-    return any(cluster.feature_level >= _SINCE_LEVEL for cluster in tables.clusters)
+    return any(features.supports(cluster, features.VOLUME_HOMES) for cluster in tables.clusters)
 
 
 def claim(tx: Transaction, task: Task, node: Node) -> bool:

@@ -72,7 +72,8 @@ async def dashboard(session: Session, /, port: int, no_browser: bool, link: bool
 
 async def _configure(session: Session, settings: dict[str, Any]) -> None:
     from flota.client.retry import retry_on_conflict
-    from flota.specs.dashboard import LEVEL, USUAL_PORT
+    from flota.specs.dashboard import USUAL_PORT
+    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 
     for name in ("oidc_secret_file", "oidc_root"):
@@ -80,11 +81,8 @@ async def _configure(session: Session, settings: dict[str, Any]) -> None:
 
     async def once() -> Cluster:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-        if cluster.feature_level < LEVEL:
-            raise CommandFailed(
-                f"a route of the dashboard needs feature level {LEVEL}, and the swarm has {cluster.feature_level}: "
-                "upgrade flota on all managers"
-            )
+        if not features.supports(cluster, features.DASHBOARD_ACCESS):
+            raise CommandFailed(features.refusal(cluster, features.DASHBOARD_ACCESS))
         config = cluster.spec.dashboard
         client = config.sign_on.issuer, config.sign_on.client_id
         if settings["route"] is not None:

@@ -150,15 +150,16 @@ async def _create(session: Session, step: Step) -> None:
 
 
 async def _add_to_swarm(session: Session, more: ClusterSpec) -> None:
+    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest, UpdateClusterRequest
 
     async def once() -> None:
         cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
-        if cluster.feature_level < 4:
+        if not features.supports(cluster, features.REGISTRY_SETTINGS):
             # A leader of an earlier release would store it, and ignore it.
             raise CommandFailed(
-                f"nothing was created: registry settings need feature level 4, and the swarm has "
-                f"{cluster.feature_level}: upgrade flota on all managers"
+                f"nothing was created: registry settings need feature level {features.REGISTRY_SETTINGS.level}, "
+                f"and the swarm has {cluster.feature_level}: upgrade flota on all managers"
             )
         cluster.spec.MergeFrom(more)
         await session.control.UpdateCluster(UpdateClusterRequest(version=cluster.meta.version, spec=cluster.spec))

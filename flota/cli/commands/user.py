@@ -182,10 +182,12 @@ def _print_credentials(session: Session, managers: Iterable[str], answer: Create
 
 async def _check_level(session: Session) -> None:
     """Managers of earlier releases would ignore the life, and name no managers."""
+    from flota.v1 import features
     from flota.v1.control_pb2 import GetClusterRequest
 
-    if (await session.control.GetCluster(GetClusterRequest())).cluster.feature_level < 4:
-        raise CommandFailed("--ci and --expires need feature level 4: upgrade flota on all managers")
+    cluster = (await session.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.USER_CERTIFICATES):
+        raise CommandFailed(features.refusal(cluster, features.USER_CERTIFICATES, "--ci or --expires"))
 
 
 def _end(user: User) -> str:

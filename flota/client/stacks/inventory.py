@@ -10,6 +10,7 @@ from flota.client.errors import Missing
 from flota.stacks.model import StackState
 from flota.stacks.records import from_config, unpack
 from flota.stacks.translation.names import NAMESPACE
+from flota.v1 import features
 from flota.v1.stack_records import is_record
 
 if TYPE_CHECKING:
@@ -17,9 +18,6 @@ if TYPE_CHECKING:
     from flota.v1.control_pb2 import ListFilters
     from flota.v1.objects_pb2 import Service, Task
     from flota.v1.stack_pb2 import StackRevision, StoredRevision
-
-# The feature level from which the leader deploys stacks.
-_LEVEL = 4
 
 
 @dataclass
@@ -90,7 +88,7 @@ async def leader_deploys(session: Session) -> bool:
     """Whether all managers are new enough to deploy stacks themselves."""
     from flota.v1.control_pb2 import GetClusterRequest
 
-    return (await session.control.GetCluster(GetClusterRequest())).cluster.feature_level >= _LEVEL
+    return features.supports((await session.control.GetCluster(GetClusterRequest())).cluster, features.STACK_RUNS)
 
 
 async def history(session: Session, name: str) -> list[Revision]:

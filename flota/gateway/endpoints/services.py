@@ -15,6 +15,7 @@ from flota.specs.docker_api import responses
 from flota.specs.docker_json import keep_ours
 from flota.specs.routing import earlier_releases
 from flota.specs.syntax import traefik
+from flota.v1 import features
 from flota.v1.control_pb2 import (
     CreateServiceRequest,
     GetClusterRequest,
@@ -134,9 +135,9 @@ async def _follow_labels(call: Call, asked: ServiceSpec, stored: ServiceSpec) ->
     services = (await call.backend.control.ListServices(ListServicesRequest())).services
     warnings = traefik.follow_labels(asked, stored, traefik.proxy_among(asked, (one.spec for one in services)))
     # A leader of an earlier release would accept routers, which then answer 403.
-    level = (await call.backend.control.GetCluster(GetClusterRequest())).cluster.feature_level
-    if level < earlier_releases.LEVEL and (what := earlier_releases.simplify_routes(asked)):
-        raise FailedPrecondition(f"{what} needs feature level {earlier_releases.LEVEL}: upgrade flota on all managers")
+    cluster = (await call.backend.control.GetCluster(GetClusterRequest())).cluster
+    if not features.supports(cluster, features.ROUTERS) and (what := earlier_releases.simplify_routes(asked)):
+        raise FailedPrecondition(features.refusal(cluster, features.ROUTERS, what))
     return warnings
 
 

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator
 
 from flota.specs.routing.catalog import Catalog
 from flota.specs.routing.resolving import resolve
+from flota.v1 import features
 from flota.v1.front_door import place_of
 from flota.v1.objects_pb2 import Node, Service
 from flota.v1.routes_pb2 import HttpRoute, RouteCondition
 from flota.v1.specs_pb2 import ServiceSpec
 from flota.v1.types_pb2 import NodeState
 
-LEVEL = 4
 _OPTIONS = ("auth", "auth_only", "redirect", "rewrite", "burst", "compress")
 
 
@@ -67,7 +67,7 @@ def simplify_routes(spec: ServiceSpec) -> str:
 
 def outdated_nodes(nodes: Iterable[Node], spec: ServiceSpec) -> Iterator[str]:
     """A warning if some of the front door's `nodes` refuse the requests for a route of the service."""
-    up = (node.description for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
-    names = sorted(one.hostname for one in up if one.engine.version.startswith("0.1."))
+    up = (node for node in nodes if node.status.state != NodeState.NODE_STATE_DOWN)
+    names = sorted(node.description.hostname for node in up if not features.supports(node, features.ROUTERS))
     if names and (route := next(filter(is_misread, spec.routes), None)):
         yield f"route {place_of(route)} answers 403 on {', '.join(names)}: upgrade flota there"

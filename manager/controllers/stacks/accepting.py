@@ -24,6 +24,7 @@ from flota.stacks import records
 from flota.stacks.changes import add_fingerprints, deploy_changes, not_deployed, removal_changes, service_names
 from flota.stacks.errors import one_line
 from flota.stacks.model import StackState
+from flota.v1 import features
 from flota.v1.stack_pb2 import DeployInput, RunOptions, Stack, StackBatch, StackChange, StackEvent, StackRun
 
 # The limit of a batch, unless one change alone is larger; a Raft entry may have 1.5 MB.
@@ -93,7 +94,7 @@ class Submission:
         tx = await self.op.trial()
         if tx.stack_runs.get(self.run_id) is not None:
             return None
-        tx.check_level("a stack that the managers deploy", 4)
+        tx.check_feature(features.STACK_RUNS)
         self._check_turn(tx)
         caller = self.op.caller_in(tx)
         run = StackRun(id=self.run_id, stack=self.name, owner=owner_of(caller), address=caller.address, exclusive=True)

@@ -13,12 +13,12 @@ from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, StoreError, 
 from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
 from flota.rpc.errors import FlotaError
 from flota.stacks.records import OUTCOME, REVISION, from_config
+from flota.v1 import features
 from flota.v1.ids import new_id
 from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.stack_pb2 import StackBatch, StackRun
 from flota.v1.stack_records import RECORD
 
-_LEVEL = 4
 # Seconds for which a finished run, or a batch without a run, is kept. An older client gets as long to add the outcome
 # to its revision, which it can do only while that is a config.
 KEEP_SECONDS = 600.0
@@ -79,7 +79,7 @@ class StackController(WatchLoop):
         return True
 
     async def _adopt(self) -> None:
-        if self._store.cluster is None or self._store.cluster.feature_level < _LEVEL:
+        if not features.supports(self._store.cluster, features.STACK_RUNS):
             return
         for config in self._store.configs:
             if from_config(config) and (OUTCOME in config.spec.annotations.labels or self._has_expired(config)):

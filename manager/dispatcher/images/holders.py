@@ -13,8 +13,6 @@ from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import GetImageHoldersResponse, HeldImage, HeldImages
 from flota.v1.platforms import normal_architecture
 
-# The feature level from which on services may call images by their ids.
-IDS_SINCE = 3
 # Nodes that one is told to ask.
 MAX_HOLDERS = 5
 # Images of one node.

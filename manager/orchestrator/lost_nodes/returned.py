@@ -17,13 +17,13 @@ from flota.manager.orchestrator.slots import Decision, World
 from flota.manager.orchestrator.tasks import is_gone, is_heard, must_leave, wanted
 from flota.specs.constraints import node_fits
 from flota.specs.services.service_tasks import STOP, has_done_its_work, is_idle, is_job, is_outdated, place_of
+from flota.v1 import features
 from flota.v1.objects_pb2 import Node, Service, Task
 from flota.v1.task_states import is_presumed_lost, is_terminal
 from flota.v1.types_pb2 import Mount, NodeState, TaskState
 
 # Seconds after a node's return at which a task counts as unchanged. Workers of release 0.1.0 report only changes.
 _REPORTED_WITHIN, _CHANGES_WITHIN = 30.0, 5.0
-_REPORTS_ONLY_CHANGES = "0.1.0"
 # Seconds between checks of a replacement task's node that is about to be READY or DOWN.
 _RECHECK_INTERVAL = 0.25
 # Seconds after the return of a flapping node for which a replacement task that is starting is waited for.
@@ -116,7 +116,7 @@ def _choose(
 def _is_reported(task: Task, node: Node, world: World, decision: Decision) -> bool:
     if node.status.state != NodeState.NODE_STATE_READY:
         return False
-    is_old = node.description.engine.version == _REPORTS_ONLY_CHANGES
+    is_old = not features.supports(node, features.TASK_CONFIRMATIONS)
     at = seconds(node.status.since) + (_CHANGES_WITHIN if is_old else _REPORTED_WITHIN)
     if _is_confirmed(task, node) or at <= world.now:
         return True

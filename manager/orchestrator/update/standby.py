@@ -13,10 +13,10 @@ from flota.manager.orchestrator.slots import World
 from flota.manager.orchestrator.tasks import wanted
 from flota.manager.store import ReadTables
 from flota.specs.services.task_images import images_of
+from flota.v1 import features
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.types_pb2 import TaskState
 
-_SINCE_LEVEL = 4
 _PREPARED = (TaskState.TASK_STATE_READY, TaskState.TASK_STATE_STARTING, TaskState.TASK_STATE_RUNNING)
 
 
@@ -27,7 +27,7 @@ def is_known_to_all(world: World) -> bool:
 
 def is_known_in(tables: ReadTables) -> bool:
     """The same, for a loop that makes no decision about tasks."""
-    return all(cluster.feature_level >= _SINCE_LEVEL for cluster in tables.clusters)
+    return all(features.supports(cluster, features.STANDBY_TASKS) for cluster in tables.clusters)
 
 
 def has_place(task: Task) -> bool:

@@ -25,17 +25,21 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/auth.proto\x12\x08\x66lota.v1\x1a google/protobuf/descriptor.proto\"R\n\rAuthorization\x12!\n\x07\x63\x61llers\x18\x01 \x03(\x0e\x32\x10.flota.v1.Caller\x12\x1e\n\x05route\x18\x02 \x01(\x0e\x32\x0f.flota.v1.Route*\x91\x01\n\x06\x43\x61ller\x12\x16\n\x12\x43\x41LLER_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x43\x41LLER_MANAGER\x10\x01\x12\x11\n\rCALLER_WORKER\x10\x02\x12\x11\n\rCALLER_JOINER\x10\x03\x12\x10\n\x0c\x43\x41LLER_LOCAL\x10\x04\x12\x0f\n\x0b\x43\x41LLER_USER\x10\x05\x12\x12\n\x0e\x43\x41LLER_INVITED\x10\x64*)\n\x05Route\x12\x0e\n\nROUTE_HERE\x10\x00\x12\x10\n\x0cROUTE_LEADER\x10\x01:P\n\rauthorization\x12\x1e.google.protobuf.MethodOptions\x18\x91\x89\x03 \x01(\x0b\x32\x17.flota.v1.Authorization:-\n\x04hold\x12\x1d.google.protobuf.FieldOptions\x18\x92\x89\x03 \x01(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13\x66lota/v1/auth.proto\x12\x08\x66lota.v1\x1a google/protobuf/descriptor.proto\"R\n\rAuthorization\x12!\n\x07\x63\x61llers\x18\x01 \x03(\x0e\x32\x10.flota.v1.Caller\x12\x1e\n\x05route\x18\x02 \x01(\x0e\x32\x0f.flota.v1.Route\"$\n\x05Since\x12\r\n\x05level\x18\x01 \x01(\r\x12\x0c\n\x04what\x18\x02 \x01(\t*\x91\x01\n\x06\x43\x61ller\x12\x16\n\x12\x43\x41LLER_UNSPECIFIED\x10\x00\x12\x12\n\x0e\x43\x41LLER_MANAGER\x10\x01\x12\x11\n\rCALLER_WORKER\x10\x02\x12\x11\n\rCALLER_JOINER\x10\x03\x12\x10\n\x0c\x43\x41LLER_LOCAL\x10\x04\x12\x0f\n\x0b\x43\x41LLER_USER\x10\x05\x12\x12\n\x0e\x43\x41LLER_INVITED\x10\x64*)\n\x05Route\x12\x0e\n\nROUTE_HERE\x10\x00\x12\x10\n\x0cROUTE_LEADER\x10\x01*_\n\x06\x41\x63\x63\x65ss\x12\x16\n\x12\x41\x43\x43\x45SS_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41\x43\x43\x45SS_OPERATING\x10\x01\x12\x13\n\x0f\x41\x43\x43\x45SS_ORDINARY\x10\x02\x12\x12\n\x0e\x41\x43\x43\x45SS_CHECKED\x10\x03:P\n\rauthorization\x12\x1e.google.protobuf.MethodOptions\x18\x91\x89\x03 \x01(\x0b\x32\x17.flota.v1.Authorization:-\n\x04hold\x12\x1d.google.protobuf.FieldOptions\x18\x92\x89\x03 \x01(\t:A\n\x06\x61\x63\x63\x65ss\x12\x1d.google.protobuf.FieldOptions\x18\x93\x89\x03 \x01(\x0e\x32\x10.flota.v1.Access:?\n\x05since\x12\x1d.google.protobuf.FieldOptions\x18\x94\x89\x03 \x01(\x0b\x32\x0f.flota.v1.Since:3\n\nflota_only\x12\x1d.google.protobuf.FieldOptions\x18\x95\x89\x03 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.auth_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_CALLER']._serialized_start=152
-  _globals['_CALLER']._serialized_end=297
-  _globals['_ROUTE']._serialized_start=299
-  _globals['_ROUTE']._serialized_end=340
+  _globals['_CALLER']._serialized_start=190
+  _globals['_CALLER']._serialized_end=335
+  _globals['_ROUTE']._serialized_start=337
+  _globals['_ROUTE']._serialized_end=378
+  _globals['_ACCESS']._serialized_start=380
+  _globals['_ACCESS']._serialized_end=475
   _globals['_AUTHORIZATION']._serialized_start=67
   _globals['_AUTHORIZATION']._serialized_end=149
+  _globals['_SINCE']._serialized_start=151
+  _globals['_SINCE']._serialized_end=187
 # @@protoc_insertion_point(module_scope)

@@ -81,6 +81,32 @@ ROUTE_LEADER: Route.ValueType  # 1
 """The Raft leader; other managers pass the call on, with the caller's identity in the metadata."""
 Global___Route: _TypeAlias = Route  # noqa: Y015
 
+class _Access:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AccessEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Access.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ACCESS_UNSPECIFIED: _Access.ValueType  # 0
+    ACCESS_OPERATING: _Access.ValueType  # 1
+    """It says how many tasks run and when. Operators may change it even in a service that has a hold on the node."""
+    ACCESS_ORDINARY: _Access.ValueType  # 2
+    """Its effect stays inside the service's containers."""
+    ACCESS_CHECKED: _Access.ValueType  # 3
+    """It depends on the value. The rule is in manager/access/ or manager/operations/."""
+
+class Access(_Access, metaclass=_AccessEnumTypeWrapper):
+    """Who may set a field of a spec. A field with neither this option nor `hold` is for admins only, and fails a test."""
+
+ACCESS_UNSPECIFIED: Access.ValueType  # 0
+ACCESS_OPERATING: Access.ValueType  # 1
+"""It says how many tasks run and when. Operators may change it even in a service that has a hold on the node."""
+ACCESS_ORDINARY: Access.ValueType  # 2
+"""Its effect stays inside the service's containers."""
+ACCESS_CHECKED: Access.ValueType  # 3
+"""It depends on the value. The rule is in manager/access/ or manager/operations/."""
+Global___Access: _TypeAlias = Access  # noqa: Y015
+
 @_typing.final
 class Authorization(_message.Message):
     """Authorization is what a method declares."""
@@ -109,8 +135,41 @@ class Authorization(_message.Message):
 
 Global___Authorization: _TypeAlias = Authorization  # noqa: Y015
 
+@_typing.final
+class Since(_message.Message):
+    """Since marks a field that managers of earlier releases would ignore, with harmful results."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEVEL_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    level: _builtins.int
+    """The field is refused while the swarm has a lower feature level (features.py)."""
+    what: _builtins.str
+    """How that error names the field."""
+    def __init__(
+        self,
+        *,
+        level: _builtins.int = ...,
+        what: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["level", b"level", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Since: _TypeAlias = Since  # noqa: Y015
+
 AUTHORIZATION_FIELD_NUMBER: _builtins.int
 HOLD_FIELD_NUMBER: _builtins.int
+ACCESS_FIELD_NUMBER: _builtins.int
+SINCE_FIELD_NUMBER: _builtins.int
+FLOTA_ONLY_FIELD_NUMBER: _builtins.int
 authorization: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___Authorization]
 hold: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.str]
 """On a field of ContainerSpec that gives a container a hold on its node: what it is, in words. Only admins may set it."""
+access: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, Global___Access.ValueType]
+since: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, Global___Since]
+flota_only: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
+"""Docker's API lacks the field. Its value is kept when a Docker client updates the spec without it."""

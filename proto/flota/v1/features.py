@@ -11,8 +11,14 @@ and never compares levels or version strings itself. A field of a spec that need
 | 5 | 0.3.0 |
 """
 
+from collections.abc import Iterator
+from functools import cache
 from typing import NamedTuple
 
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from flota.v1.auth_pb2 import since
 from flota.v1.objects_pb2 import Cluster, Node
 
 LEVEL = 5
@@ -27,6 +33,7 @@ class Feature(NamedTuple):
     what: str
 
 
+ALL_GENERIC_RESOURCES = Feature(3, "all of a node's generic resources of a kind")
 AUDIT_LOG = Feature(3, "the audit log")
 IMAGE_IDS = Feature(3, "an image that is referred to by its id")
 LAN_NETWORKS = Feature(3, "a network in the nodes' LAN")
@@ -65,6 +72,27 @@ def refusal(cluster: Cluster | None, feature: Feature, what: str = "") -> str:
         f"{what or feature.what} needs feature level {feature.level}, and the swarm has {_level(cluster)}: "
         "upgrade flota on all managers; the level rises ten minutes after the last"
     )
+
+
+def used_by(spec: Message, stored: Message | None = None) -> Iterator[Feature]:
+    """The features that the fields set in a spec declare with `(since)`, except for fields that equal `stored`."""
+    for field, value in spec.ListFields():
+        before = None if stored is None else getattr(stored, field.name)
+        if value == before:
+            continue
+        if feature := _feature_of(field):
+            yield feature
+        if isinstance(value, Message):
+            yield from used_by(value, before)
+        elif field.message_type is not None and not field.message_type.GetOptions().map_entry:
+            for part in value:
+                yield from used_by(part)
+
+
+@cache
+def _feature_of(field: FieldDescriptor) -> Feature | None:
+    option = field.GetOptions().Extensions[since]
+    return Feature(option.level, option.what) if option.level else None
 
 
 def _level(subject: Cluster | Node | None) -> int:

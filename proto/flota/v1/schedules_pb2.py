@@ -22,23 +22,34 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from flota.v1 import auth_pb2 as flota_dot_v1_dot_auth__pb2
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x66lota/v1/schedules.proto\x12\x08\x66lota.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xf9\x01\n\x08Schedule\x12\x0c\n\x04\x63ron\x18\x01 \x01(\t\x12\x11\n\ttime_zone\x18\x02 \x01(\t\x12+\n\x07overlap\x18\x03 \x01(\x0e\x32\x1a.flota.v1.Schedule.Overlap\x12-\n\ntime_limit\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12+\n\x08\x63\x61tch_up\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\"C\n\x07Overlap\x12\x10\n\x0cOVERLAP_SKIP\x10\x00\x12\x11\n\rOVERLAP_QUEUE\x10\x01\x12\x13\n\x0fOVERLAP_REPLACE\x10\x02\"\xab\x03\n\x06JobRun\x12%\n\x05state\x18\x01 \x01(\x0e\x32\x16.flota.v1.JobRun.State\x12\x11\n\titeration\x18\x02 \x01(\x04\x12.\n\nplanned_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nstarted_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\texit_code\x18\x06 \x01(\x05\x12\x0f\n\x07message\x18\x07 \x01(\t\x12\x0f\n\x07repeats\x18\x08 \x01(\x04\"\xa3\x01\n\x05State\x12\x11\n\rSTATE_RUNNING\x10\x00\x12\x13\n\x0fSTATE_SUCCEEDED\x10\x01\x12\x10\n\x0cSTATE_FAILED\x10\x02\x12\x13\n\x0fSTATE_TIMED_OUT\x10\x03\x12\x13\n\x0fSTATE_CANCELLED\x10\x04\x12\x11\n\rSTATE_SKIPPED\x10\x05\x12\x10\n\x0cSTATE_MISSED\x10\x06\x12\x11\n\rSTATE_REFUSED\x10\x07\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18\x66lota/v1/schedules.proto\x12\x08\x66lota.v1\x1a\x13\x66lota/v1/auth.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\x97\x02\n\x08Schedule\x12\x12\n\x04\x63ron\x18\x01 \x01(\tB\x04\x98\xc9\x18\x02\x12\x17\n\ttime_zone\x18\x02 \x01(\tB\x04\x98\xc9\x18\x02\x12\x31\n\x07overlap\x18\x03 \x01(\x0e\x32\x1a.flota.v1.Schedule.OverlapB\x04\x98\xc9\x18\x02\x12\x33\n\ntime_limit\x18\x04 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x02\x12\x31\n\x08\x63\x61tch_up\x18\x05 \x01(\x0b\x32\x19.google.protobuf.DurationB\x04\x98\xc9\x18\x02\"C\n\x07Overlap\x12\x10\n\x0cOVERLAP_SKIP\x10\x00\x12\x11\n\rOVERLAP_QUEUE\x10\x01\x12\x13\n\x0fOVERLAP_REPLACE\x10\x02\"\xab\x03\n\x06JobRun\x12%\n\x05state\x18\x01 \x01(\x0e\x32\x16.flota.v1.JobRun.State\x12\x11\n\titeration\x18\x02 \x01(\x04\x12.\n\nplanned_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nstarted_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nded_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\texit_code\x18\x06 \x01(\x05\x12\x0f\n\x07message\x18\x07 \x01(\t\x12\x0f\n\x07repeats\x18\x08 \x01(\x04\"\xa3\x01\n\x05State\x12\x11\n\rSTATE_RUNNING\x10\x00\x12\x13\n\x0fSTATE_SUCCEEDED\x10\x01\x12\x10\n\x0cSTATE_FAILED\x10\x02\x12\x13\n\x0fSTATE_TIMED_OUT\x10\x03\x12\x13\n\x0fSTATE_CANCELLED\x10\x04\x12\x11\n\rSTATE_SKIPPED\x10\x05\x12\x10\n\x0cSTATE_MISSED\x10\x06\x12\x11\n\rSTATE_REFUSED\x10\x07\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'flota.v1.schedules_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SCHEDULE']._serialized_start=104
-  _globals['_SCHEDULE']._serialized_end=353
-  _globals['_SCHEDULE_OVERLAP']._serialized_start=286
-  _globals['_SCHEDULE_OVERLAP']._serialized_end=353
-  _globals['_JOBRUN']._serialized_start=356
-  _globals['_JOBRUN']._serialized_end=783
-  _globals['_JOBRUN_STATE']._serialized_start=620
-  _globals['_JOBRUN_STATE']._serialized_end=783
+  _globals['_SCHEDULE'].fields_by_name['cron']._loaded_options = None
+  _globals['_SCHEDULE'].fields_by_name['cron']._serialized_options = b'\230\311\030\002'
+  _globals['_SCHEDULE'].fields_by_name['time_zone']._loaded_options = None
+  _globals['_SCHEDULE'].fields_by_name['time_zone']._serialized_options = b'\230\311\030\002'
+  _globals['_SCHEDULE'].fields_by_name['overlap']._loaded_options = None
+  _globals['_SCHEDULE'].fields_by_name['overlap']._serialized_options = b'\230\311\030\002'
+  _globals['_SCHEDULE'].fields_by_name['time_limit']._loaded_options = None
+  _globals['_SCHEDULE'].fields_by_name['time_limit']._serialized_options = b'\230\311\030\002'
+  _globals['_SCHEDULE'].fields_by_name['catch_up']._loaded_options = None
+  _globals['_SCHEDULE'].fields_by_name['catch_up']._serialized_options = b'\230\311\030\002'
+  _globals['_SCHEDULE']._serialized_start=125
+  _globals['_SCHEDULE']._serialized_end=404
+  _globals['_SCHEDULE_OVERLAP']._serialized_start=337
+  _globals['_SCHEDULE_OVERLAP']._serialized_end=404
+  _globals['_JOBRUN']._serialized_start=407
+  _globals['_JOBRUN']._serialized_end=834
+  _globals['_JOBRUN_STATE']._serialized_start=671
+  _globals['_JOBRUN_STATE']._serialized_end=834
 # @@protoc_insertion_point(module_scope)

@@ -6,8 +6,9 @@ from random import Random
 import grpc.aio
 import pytest
 
-from flota.manager.dispatcher.images.holders import IDS_SINCE, ImageHolders
+from flota.manager.dispatcher.images.holders import ImageHolders
 from flota.manager.dispatcher.images.layer_claims import LayerClaims
+from flota.v1 import features
 from flota.v1.dispatcher_pb2 import HeartbeatRequest
 from flota.v1.images_pb2 import (
     ClaimLayerRequest,
@@ -41,7 +42,7 @@ async def test_a_worker_hears_of_the_images_of_its_tasks(swarm: Swarm) -> None:
     await one.stub.Heartbeat(HeartbeatRequest(session_id=one.session_id, images=held))
     with pytest.raises(grpc.aio.AioRpcError, match="ten minutes after the last manager was upgraded"):
         await ask(two, NAME)
-    await swarm.change("c1", lambda cluster: setattr(cluster, "feature_level", IDS_SINCE), "clusters")
+    await swarm.change("c1", lambda cluster: setattr(cluster, "feature_level", features.IMAGE_IDS.level), "clusters")
     assert await ask(two, ID) == await ask(two, NAME) == GetImageHoldersResponse()
 
     assert not await allowed(one, "n2")

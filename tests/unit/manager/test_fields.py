@@ -1,4 +1,4 @@
-"""Every field that an operator can write is classified in manager/access/fields.py."""
+"""Every field that an operator can write is classified by an option in its .proto file."""
 
 import re
 
@@ -21,11 +21,12 @@ def all_fields():
 
 def test_each_field_is_in_exactly_one_class():
     found = all_fields()
-    holds = {name for name, field in found.items() if field.GetOptions().Extensions[hold]}
-    classes = (holds, fields.OPERATING, fields.ORDINARY, fields.CHECKED)
-    wrong = [name for name in found if sum(name in one for one in classes) != 1]
-    assert not wrong, "classify these in manager/access/fields.py, whose docstring says how"
-    assert set().union(*classes) == set(found)
+    wrong = [
+        name
+        for name, field in found.items()
+        if bool(field.GetOptions().Extensions[hold]) == bool(fields.access_of(field))
+    ]
+    assert not wrong, "give each of these either (hold) or (access): proto/flota/v1/auth.proto explains both"
 
 
 def test_each_log_option_that_names_a_place_is_classified():

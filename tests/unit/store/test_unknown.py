@@ -9,6 +9,7 @@ from flota.manager.store import Conflict, LocalProposer, Store, Transaction
 from flota.manager.store.schema import KINDS
 from flota.manager.store.unknown import closed, opened
 from flota.rpc.errors import FailedPrecondition
+from flota.v1.features import Feature
 from flota.v1.objects_pb2 import Cluster, Config, Service
 from flota.v1.store_pb2 import Object, ObjectHead, StoreAction, StoreTransaction
 
@@ -79,7 +80,7 @@ def test_an_unknown_action_changes_nothing_that_is_known() -> None:
 
 
 async def test_a_new_kind_is_written_once_all_managers_know_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(KINDS, "config", dataclasses.replace(KINDS["config"], since=2))
+    monkeypatch.setitem(KINDS, "config", dataclasses.replace(KINDS["config"], feature=Feature(2, "a config")))
     store = Store()
     LocalProposer(store)
     await store.update(lambda tx: tx.create(Cluster(id="c", feature_level=1)))

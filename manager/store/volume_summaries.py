@@ -1,4 +1,4 @@
-"""What users are told of a change of a volume's copies, and of its moves. Pure."""
+"""Summarizes the changes of a volume's copies and moves for `flota events`. Pure."""
 
 from collections.abc import Callable
 
@@ -19,10 +19,10 @@ def of_move(home: VolumeHome, old: object, name_of: Callable[[str], str]) -> tup
     return None
 
 
-def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]]:
-    """The action and its attributes; no action for a round that went well."""
+def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]] | None:
+    """The action and its attributes; None for a successful sync cycle."""
     if not isinstance(old, VolumeHome):
-        return "", {}
+        return None
     named = {"name": home.name, "node": home.hostname}
     if home.promoted != old.promoted:
         age = seconds(home.meta.updated_at) - seconds(home.promoted.taken_at)
@@ -31,4 +31,4 @@ def of_copies(home: VolumeHome, old: object) -> tuple[str, dict[str, str]]:
         return "set-aside", named | {"node": gone[0].hostname, "epoch": str(gone[0].epoch)}
     if bool(home.copy_trouble) != bool(old.copy_trouble):
         return "behind" if home.copy_trouble else "current", named | {"reason": home.copy_trouble}
-    return "", {}
+    return None
