@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from flota.client.errors import ClientError
-from flota.client.reconnect import until_true
 from flota.client.session import Session
-from flota.v1.control_pb2 import ListFilters, ListTasksRequest, WatchRequest
+from flota.client.watch import Selector, View, watch_until
+from flota.v1.control_pb2 import ListFilters, ListTasksRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.schedules_pb2 import JobRun
-from flota.v1.store_pb2 import StoreAction
 
 
 async def wait_for_run(session: Session, service: Service) -> JobRun:
@@ -18,29 +15,19 @@ async def wait_for_run(session: Session, service: Service) -> JobRun:
     iteration, name = service.schedule_status.active.iteration, service.spec.annotations.name
     result = JobRun()
 
-    async def follow(hear: Callable[[], None]) -> bool:
-        selector = WatchRequest.Selector(kind="service", ids=[service.id])
-        stream = session.control.Watch(WatchRequest(selectors=[selector], include_existing=True))
-        seen = False
-        try:
-            async for message in stream:
-                hear()
-                seen = seen or message.object.HasField("service")
-                if message.kind == StoreAction.KIND_REMOVE or not seen:
-                    raise ClientError(f"service {name} was removed")
-                status = message.object.service.schedule_status
-                if not message.object.HasField("service") or status.active.iteration == iteration:
-                    continue
-                ended = next((run for run in status.history if run.iteration == iteration), None)
-                if ended is None:
-                    raise ClientError(f"the run is not in the history of service {name} any longer")
-                result.CopyFrom(ended)
-                return True
-        finally:
-            stream.cancel()
-        return False
+    def has_ended(view: View) -> bool:
+        if service.id not in view.services:
+            raise ClientError(f"service {name} was removed")
+        status = view.services[service.id].schedule_status
+        if status.active.iteration == iteration:
+            return False
+        ended = next((run for run in status.history if run.iteration == iteration), None)
+        if ended is None:
+            raise ClientError(f"the run is not in the history of service {name} any longer")
+        result.CopyFrom(ended)
+        return True
 
-    await until_true(session, follow)
+    await watch_until(session, [Selector(kind="service", ids=[service.id])], has_ended)
     return result
 
 

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from flota.client.errors import NotConverged
 from flota.client.logs import last_lines
-from flota.client.reconnect import until_true
+from flota.client.watch import Selector, View, watch_until
 from flota.specs.services.convergence import Convergence, Goal, Progress, update_mark
 from flota.specs.services.stability import Stability, Stuck
-from flota.v1.control_pb2 import WatchMessage, WatchRequest
 from flota.v1.objects_pb2 import Service, Task
 from flota.v1.store_pb2 import StoreAction
 
@@ -69,65 +66,31 @@ class Waiter:
 
     async def run(self) -> None:
         """Return when all services are stable. Raises NotConverged."""
+        ids = list(self._services)
+        selectors = [Selector(kind="service", ids=ids), Selector(kind="task", service_ids=ids), Selector(kind="node")]
         try:
-            await until_true(self._session, self._follow)
+            await watch_until(self._session, selectors, self._is_stable, self._next_check)
         except Stuck as stuck:
             raise NotConverged(await failure_report(self._session, str(stuck), stuck.task_id, stuck.advice)) from None
         finally:
             self._display.close()
 
-    async def _follow(self, hear: Callable[[], None]) -> bool:
-        """Follow one stream; False when it ended before all was stable."""
-        async for _ in self._messages():
-            hear()
-            if self._stability.check(time.monotonic(), self._display):
-                return True
-        return False
-
-    async def _messages(self) -> AsyncIterator[None]:
-        """Yields after every relevant change, and whenever a time limit must be checked."""
-        ids = list(self._services)
-        request = WatchRequest(
-            selectors=[
-                WatchRequest.Selector(kind="service", ids=ids),
-                WatchRequest.Selector(kind="task", service_ids=ids),
-                WatchRequest.Selector(kind="node"),
-            ],
-            include_existing=True,
-        )
-        stream = self._session.control.Watch(request)
-        for convergence in self._services.values():
-            convergence.tasks.clear()
-        reading: asyncio.Future[object] = asyncio.ensure_future(stream.read())
-        complete = False
-        there: set[str] = set()
-        try:
-            while True:
-                await asyncio.wait([reading], timeout=self._next_check())
-                while reading.done():
-                    message = reading.result()
-                    if not isinstance(message, WatchMessage):
-                        return  # The stream's end.
-                    there.add(message.object.service.id)
-                    if message.kind == StoreAction.KIND_UNSPECIFIED:
-                        complete = True
-                        self._check_removed(there)
-                    self._apply(message)
-                    reading = asyncio.ensure_future(stream.read())
-                    await asyncio.sleep(0)
-                if complete:
-                    yield
-        finally:
-            reading.cancel()
-            stream.cancel()
-            with suppress(asyncio.CancelledError, Exception):
-                await reading
-
-    def _check_removed(self, there: set[str]) -> None:
-        """Raise NotConverged when a service was removed before the stream began."""
+    def _is_stable(self, view: View) -> bool:
         for service_id, convergence in self._services.items():
-            if service_id not in there:
+            if service_id not in view.services:
                 raise NotConverged(f"service {convergence.service.spec.annotations.name} was removed")
+            convergence.service = view.services[service_id]
+            if view.is_first:
+                convergence.tasks.clear()
+        for message in view.changes:
+            thing = message.object
+            if thing.task.service_id in self._services:
+                self._services[thing.task.service_id].observe_task(thing.task, message.kind == StoreAction.KIND_REMOVE)
+            elif thing.HasField("node"):
+                # A removed node keeps its last state, because tasks still refer to it.
+                for convergence in self._services.values():
+                    convergence.nodes[thing.node.id] = thing.node
+        return self._stability.check(time.monotonic(), self._display)
 
     def _next_check(self) -> float | None:
         """Seconds until a time limit must be checked."""
@@ -137,20 +100,6 @@ class Waiter:
         if self._stability.counting_down:
             dues.append(1.0)  # Wake up every second to show the countdown.
         return min((due for due in dues if due is not None), default=None)
-
-    def _apply(self, message: WatchMessage) -> None:
-        removed = message.kind == StoreAction.KIND_REMOVE
-        thing = message.object
-        match thing.WhichOneof("kind"):
-            case "service" if thing.service.id in self._services:
-                if removed:
-                    raise NotConverged(f"service {thing.service.spec.annotations.name} was removed")
-                self._services[thing.service.id].service = thing.service
-            case "task" if thing.task.service_id in self._services:
-                self._services[thing.task.service_id].observe_task(thing.task, removed)
-            case "node":
-                for convergence in self._services.values():
-                    convergence.nodes[thing.node.id] = thing.node
 
 
 class Display:

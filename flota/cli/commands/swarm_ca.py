@@ -112,7 +112,7 @@ async def _begin(session: Session, certificate: bytes, key: bytes, cert_expiry: 
 
 async def _until_done(session: Session, quiet: bool) -> None:
     """Wait for the end of the rotation and show its progress. Ctrl-C ends only the wait."""
-    from flota.client.reconnect import until_true
+    from flota.client.watch import Selector, View, watch_until
 
     said = ""
 
@@ -122,35 +122,10 @@ async def _until_done(session: Session, quiet: bool) -> None:
             click.echo(words, err=True)
             said = words
 
-    await until_true(session, lambda hear: _follow(session, say, hear))
+    def is_rotated(view: View) -> bool:
+        return any(_is_done(cluster, view.nodes.values(), say) for cluster in view.clusters.values())
 
-
-async def _follow(session: Session, say: Callable[[str], None], hear: Callable[[], None]) -> bool:
-    """Follow one stream of the swarm and its nodes; False when it ended before the rotation did."""
-    from flota.v1.control_pb2 import WatchRequest
-    from flota.v1.store_pb2 import StoreAction
-
-    selectors = [WatchRequest.Selector(kind=kind) for kind in ("cluster", "node")]
-    stream = session.control.Watch(WatchRequest(selectors=selectors, include_existing=True))
-    nodes: dict[str, Node] = {}
-    cluster: Cluster | None = None
-    complete = False
-    try:
-        async for message in stream:
-            hear()
-            if message.kind == StoreAction.KIND_UNSPECIFIED:
-                complete = True
-            elif message.object.HasField("cluster"):
-                cluster = message.object.cluster
-            elif message.kind == StoreAction.KIND_REMOVE:
-                nodes.pop(message.object.node.id, None)
-            else:
-                nodes[message.object.node.id] = message.object.node
-            if complete and cluster is not None and _is_done(cluster, nodes.values(), say):
-                return True
-        return False
-    finally:
-        stream.cancel()
+    await watch_until(session, [Selector(kind="cluster"), Selector(kind="node")], is_rotated)
 
 
 def _is_done(cluster: Cluster, nodes: Collection[Node], say: Callable[[str], None]) -> bool:

@@ -6,13 +6,12 @@ One Watch stream of the node's tasks and the services' new ones; Ctrl-C ends the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING
 
 import click
 
 from flota.cli.failures import CommandFailed
-from flota.client.reconnect import until_true
 
 if TYPE_CHECKING:
     from flota.cli.session import Session
@@ -28,9 +27,7 @@ async def wait_until_empty(session: Session, node: Node, limit: float | None) ->
     volumes: dict[str, str] = {}
     try:
         async with asyncio.timeout(limit):
-            await _with_volumes(
-                session, node, volumes, until_true(session, lambda hear: _read(session, node, left, hear))
-            )
+            await _with_volumes(session, node, volumes, _until_no_tasks(session, node, left))
     except TimeoutError:
         why = [*([await _why(session, left)] if left else ()), *volumes.values()]
         raise CommandFailed(f"not drained within {limit:g} s: {'; '.join(why)}") from None
@@ -83,41 +80,23 @@ async def _volumes(session: Session, node: Node) -> tuple[dict[str, str], bool]:
     return lines, is_busy
 
 
-async def _read(session: Session, node: Node, left: dict[str, Task], hear: Callable[[], None]) -> bool:
-    from flota.v1.control_pb2 import WatchRequest
-    from flota.v1.store_pb2 import StoreAction
+async def _until_no_tasks(session: Session, node: Node, left: dict[str, Task]) -> None:
+    """Wait until the node runs no tasks, keeping the remaining ones in `left` and printing their number."""
+    from flota.client.watch import Selector, View, watch_until
     from flota.v1.types_pb2 import TaskState
 
-    request = WatchRequest(
-        selectors=[WatchRequest.Selector(kind="task", node_ids=[node.id])], include_existing=True
-    )  # fmt: skip
-    stream = session.control.Watch(request)
-    left.clear()
-    complete = False
-    shown = -1
-    try:
-        async for message in stream:
-            hear()
-            task = message.object.task
-            if message.kind == StoreAction.KIND_UNSPECIFIED:
-                complete = True
-            elif (
-                message.kind == StoreAction.KIND_REMOVE
-                or not TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING
-            ):
-                left.pop(task.id, None)
-            else:
+    def is_empty(view: View) -> bool:
+        before = len(left)
+        left.clear()
+        for task in view.tasks.values():
+            if TaskState.TASK_STATE_ASSIGNED <= task.status.state <= TaskState.TASK_STATE_RUNNING:
                 left[task.id] = task
-            if complete and len(left) != shown:
-                shown = len(left)
-                if left:
-                    tasks = "task" if shown == 1 else "tasks"
-                    click.echo(f"{shown} {tasks} left on {node.description.hostname or node.id}")
-            if complete and not left:
-                return True
-        return False
-    finally:
-        stream.cancel()
+        if left and (view.is_first or len(left) != before):
+            tasks = "task" if len(left) == 1 else "tasks"
+            click.echo(f"{len(left)} {tasks} left on {node.description.hostname or node.id}")
+        return not left
+
+    await watch_until(session, [Selector(kind="task", node_ids=[node.id])], is_empty)
 
 
 async def _why(session: Session, left: dict[str, Task]) -> str:

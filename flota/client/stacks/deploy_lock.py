@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 BEAT_SECONDS = 3.0
 # A manager failed: retry on the next one.
-_RETRY_SECONDS = 0.2
 
 
 class LockLost(Conflict):
@@ -81,32 +80,24 @@ class DeployLock:
 
         Returns None once it is released, or its last state when that is LEASE_SECONDS old.
         """
-        import grpc
+        from flota.client.watch import Selector, View, watch_until
 
-        from flota.v1.control_pb2 import WatchRequest
-        from flota.v1.store_pb2 import StoreAction
+        newest, lease = other, asyncio.timeout(LEASE_SECONDS)
 
-        request = WatchRequest(selectors=[WatchRequest.Selector(kind="config", ids=[other.id])], include_existing=True)
-        loop = asyncio.get_running_loop()
-        newest, due = other, loop.time() + LEASE_SECONDS
-        while True:
-            there = False
-            try:
-                async with asyncio.timeout_at(due) as limit:
-                    async for message in self._session.control.Watch(request):
-                        there = there or message.object.HasField("config")
-                        if message.kind == StoreAction.KIND_REMOVE or not there:
-                            return None
-                        now = message.object.config
-                        if message.object.HasField("config") and now.meta.version != newest.meta.version:
-                            newest, due = now, loop.time() + LEASE_SECONDS
-                            limit.reschedule(due)
-            except TimeoutError:
-                return newest
-            except grpc.aio.AioRpcError as error:
-                if error.code() != grpc.StatusCode.UNAVAILABLE:
-                    raise
-            await asyncio.sleep(_RETRY_SECONDS)
+        def is_released(view: View) -> bool:
+            nonlocal newest
+            current = view.configs.get(other.id)
+            if current is not None and current.meta.version != newest.meta.version:
+                newest = current
+                lease.reschedule(asyncio.get_running_loop().time() + LEASE_SECONDS)
+            return current is None
+
+        try:
+            async with lease:
+                await watch_until(self._session, [Selector(kind="config", ids=[other.id])], is_released)
+        except TimeoutError:
+            return newest
+        return None
 
     async def _create(self) -> bool:
         import grpc

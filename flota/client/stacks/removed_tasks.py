@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from flota.client.reconnect import until_true
-from flota.v1.control_pb2 import WatchMessage, WatchRequest
-from flota.v1.store_pb2 import StoreAction
+from flota.client.watch import Selector, View, watch_until
 from flota.v1.task_states import is_terminal
 from flota.v1.types_pb2 import NodeState
 
@@ -23,39 +18,14 @@ async def wait_until_gone(session: Session, service_ids: list[str], stopped_is_e
 
     Tasks on nodes that are down are not waited for: those may never come back.
     """
-    await until_true(session, lambda hear: _follow(session, service_ids, stopped_is_enough, hear))
-
-
-async def _follow(
-    session: Session, service_ids: Iterable[str], stopped_is_enough: bool, hear: Callable[[], None]
-) -> bool:
-    """Follow one stream; False when it ended before the tasks did."""
-    selectors = [
-        WatchRequest.Selector(kind="task", service_ids=service_ids),
-        WatchRequest.Selector(kind="node"),
-    ]
-    stream = session.control.Watch(WatchRequest(selectors=selectors, include_existing=True))
-    tasks: dict[str, Task] = {}
-    down: dict[str, bool] = {}
-    complete = False
+    is_down: dict[str, bool] = {}
 
     def counts(task: Task) -> bool:
-        return not (stopped_is_enough and is_terminal(task)) and not down.get(task.node_id, False)
+        return not (stopped_is_enough and is_terminal(task)) and not is_down.get(task.node_id)
 
-    try:
-        async for message in stream:
-            assert isinstance(message, WatchMessage)
-            hear()
-            thing, removed = message.object, message.kind == StoreAction.KIND_REMOVE
-            match thing.WhichOneof("kind"):
-                case "task":
-                    tasks.pop(thing.task.id, None) if removed else tasks.update({thing.task.id: thing.task})
-                case "node":
-                    down[thing.node.id] = removed or thing.node.status.state == NodeState.NODE_STATE_DOWN
-            complete = complete or message.kind == StoreAction.KIND_UNSPECIFIED
-            if complete and not any(map(counts, tasks.values())):
-                return True
-    finally:
-        with suppress(asyncio.CancelledError):
-            stream.cancel()
-    return False
+    def are_gone(view: View) -> bool:
+        for node in (change.object.node for change in view.changes if change.object.HasField("node")):
+            is_down[node.id] = node.id not in view.nodes or node.status.state == NodeState.NODE_STATE_DOWN
+        return not any(map(counts, view.tasks.values()))
+
+    await watch_until(session, [Selector(kind="task", service_ids=service_ids), Selector(kind="node")], are_gone)

@@ -1,0 +1,83 @@
+"""Waits for a condition on the cluster's objects, using a Watch stream that is reopened after a failover."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from flota.client.reconnect import until_true
+from flota.v1.control_pb2 import WatchMessage, WatchRequest
+from flota.v1.store_pb2 import StoreAction
+
+if TYPE_CHECKING:
+    from flota.client.session import Session
+    from flota.v1.objects_pb2 import Cluster, Config, Node, Service, Task
+
+Selector = WatchRequest.Selector
+
+
+@dataclass
+class View:
+    """The current state of the selected objects, by id. Each new stream starts with a new view."""
+
+    clusters: dict[str, Cluster] = field(default_factory=dict)
+    configs: dict[str, Config] = field(default_factory=dict)
+    nodes: dict[str, Node] = field(default_factory=dict)
+    services: dict[str, Service] = field(default_factory=dict)
+    tasks: dict[str, Task] = field(default_factory=dict)
+    # The messages since the previous check. For the first check of a stream, they list every object.
+    changes: list[WatchMessage] = field(default_factory=list)
+    is_first: bool = True
+
+    def apply(self, message: WatchMessage) -> None:
+        """Add, replace or remove the message's object."""
+        kind = message.object.WhichOneof("kind")
+        if kind is None:
+            return
+        table, thing = getattr(self, f"{kind}s"), getattr(message.object, kind)
+        if message.kind == StoreAction.KIND_REMOVE:
+            table.pop(thing.id, None)
+        else:
+            table[thing.id] = thing
+        self.changes.append(message)
+
+
+async def watch_until(
+    session: Session,
+    selectors: Sequence[Selector],
+    is_done: Callable[[View], bool],
+    next_check: Callable[[], float | None] = lambda: None,
+) -> None:
+    """Call `is_done` with a complete view, at first and after each change, until it returns True.
+
+    `next_check` returns the seconds after which to call it even without a change. Raises what `is_done` raises, and
+    the stream's error if no manager takes over (see reconnect.py).
+    """
+
+    async def follow(hear: Callable[[], None]) -> bool:
+        stream = session.control.Watch(WatchRequest(selectors=selectors, include_existing=True))
+        view, is_complete = View(), False
+        reading: asyncio.Future[object] = asyncio.ensure_future(stream.read())
+        try:
+            while True:
+                await asyncio.wait([reading], timeout=next_check() if is_complete else None)
+                if reading.done():
+                    message = reading.result()
+                    if not isinstance(message, WatchMessage):
+                        return False
+                    hear()
+                    is_complete |= message.kind == StoreAction.KIND_UNSPECIFIED
+                    view.apply(message)
+                    reading = asyncio.ensure_future(stream.read())
+                if is_complete:
+                    if is_done(view):
+                        return True
+                    view.changes, view.is_first = [], False
+        finally:
+            reading.cancel()
+            stream.cancel()
+            await asyncio.gather(reading, return_exceptions=True)
+
+    await until_true(session, follow)
