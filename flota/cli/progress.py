@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Sequence
 
+from flota.cli.interrupts import continue_in_background
 from flota.cli.output.screen import order, shown
 from flota.client.session import Session
 from flota.client.waiting import REDRAW_SECONDS, Display, Waiter
@@ -108,6 +109,11 @@ class LiveDisplay(Display):
         self._drawn, self._drawn_at, self.due = len(lines), time.monotonic(), False
 
 
+def new_display(several: bool) -> Display:
+    """Return the display that suits standard output. With `several` services, each line names its service."""
+    return LiveDisplay(several) if sys.stdout.isatty() else PlainDisplay(several)
+
+
 def bar(line: TaskLine, wanted: int) -> str:
     """The progress line of one task: state, node and error."""
     filled = line.tenths * _BAR // 10
@@ -141,15 +147,10 @@ async def wait_for(
     """
     if not services:
         return
-    several = len(services) > 1
-    display = Display() if quiet else LiveDisplay(several) if sys.stdout.isatty() else PlainDisplay(several)
+    display = None if quiet else new_display(several=len(services) > 1)
     waiter = Waiter(session, services, display, rollback_wanted, standstill=standstill)
     waiter.history(history)
     try:
         await waiter.run()
     except asyncio.CancelledError:
-        hint = hint or f"flota service ps {services[0].id}"
-        print(f"Operation continuing in background.\nUse `{hint}` to check progress.", flush=True)
-        task = asyncio.current_task()
-        if task is not None:
-            task.uncancel()
+        continue_in_background(hint or f"flota service ps {services[0].id}")

@@ -2,47 +2,13 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
-
 import click
 
 from flota.cli import completion
 from flota.cli.arguments.options import result_format_option
 from flota.cli.groups import Command
-from flota.cli.output.screen import order
+from flota.cli.output.progress_bar import ProgressBar
 from flota.cli.session import Session, talks
-
-_BAR = 40
-
-
-class Progress:
-    """Progress lines; on a terminal the last one is a progress bar during transfers."""
-
-    def __init__(self) -> None:
-        self._terminal = sys.stdout.isatty()
-        self._bar = False
-
-    def show(self, line: str, current: int = 0, total: int = 0) -> None:
-        """Show a message, or the bytes transferred so far and their total."""
-        if not (self._terminal and total):
-            self.clear()
-            click.echo(line)
-            return
-        from flota.client.human import decimal_size
-
-        done = min(_BAR, _BAR * current // total)
-        bar = "=" * done if done == _BAR else "=" * done + ">"
-        text = f"[{bar:<{_BAR}}] {decimal_size(current)}/{decimal_size(total)}"
-        order(f"\r{text[: shutil.get_terminal_size().columns - 1]}\x1b[K")
-        sys.stdout.flush()
-        self._bar = True
-
-    def clear(self) -> None:
-        """Remove the progress bar."""
-        if self._bar:
-            order("\r\x1b[K")
-            self._bar = False
 
 
 @click.command(
@@ -68,7 +34,7 @@ async def pull(session: Session, image: str, quiet: bool, all_tags: bool, platfo
     request = PullImageRequest(
         reference=image, registry_auth=credentials_for(image, session.warn), platform=platform, all_tags=all_tags
     )
-    progress = Progress()
+    progress = ProgressBar()
     try:
         async for message in session.agent.PullImage(request):
             if not message.HasField("image"):
@@ -112,7 +78,7 @@ async def push(session: Session, image: str, all_tags: bool, quiet: bool) -> Non
     if all_tags:
         _check_untagged(image)
     request = PushImageRequest(reference=image, registry_auth=credentials_for(image, session.warn), all_tags=all_tags)
-    progress = Progress()
+    progress = ProgressBar()
     try:
         async for message in session.agent.PushImage(request):
             if message.digest:

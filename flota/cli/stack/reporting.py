@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
 
-from flota.cli.progress import LiveDisplay, PlainDisplay
+from flota.cli.interrupts import continue_in_background
+from flota.cli.progress import new_display
 from flota.client.stacks.deploy_lock import LockLost
 from flota.client.stacks.reporting import Reporter
 from flota.client.waiting import Display
@@ -30,7 +30,7 @@ class Printer(Reporter):
         click.echo(f"Warning: {text}", err=True)
 
     def display(self, several: bool) -> Display | None:
-        return None if self._quiet else LiveDisplay(several) if sys.stdout.isatty() else PlainDisplay(several)
+        return None if self._quiet else new_display(several)
 
 
 @contextmanager
@@ -47,8 +47,6 @@ def printing(stack: str, quiet: bool = False) -> Iterator[Printer]:
         if printer.pending:
             click.echo(f"Interrupted: {not_deployed(printer.pending)}.", err=True)
         if printer.accepted or printer.converging:
-            click.echo(f"Operation continuing in background.\nUse `flota stack ps {stack}` to check progress.")
-        task = asyncio.current_task()
-        if not printer.converging or task is None:
+            continue_in_background(f"flota stack ps {stack}", succeed=printer.converging)
+        if not printer.converging:
             raise
-        task.uncancel()

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from flota.cli.commands.image_pull import Progress
 from flota.cli.failures import CommandFailed
+from flota.cli.interrupts import continue_in_background
+from flota.cli.output.progress_bar import ProgressBar
 from flota.client.human import decimal_size
 from flota.client.reconnect import until_true
 from flota.v1.objects_pb2 import VolumeMove
@@ -25,7 +26,7 @@ POLL = 0.2
 
 async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> VolumeMoveStatus | None:
     """Show a move until it has ended, also under a new leader; None after Ctrl-C. Raises CommandFailed."""
-    progress, status, shown = Progress(), begun, ""
+    progress, status, shown = ProgressBar(), begun, ""
 
     async def read(hear: Callable[[], None]) -> bool:
         nonlocal status, shown
@@ -48,9 +49,7 @@ async def follow(session: Session, begun: VolumeMoveStatus, quiet: bool) -> Volu
         await until_true(session, read)
     except asyncio.CancelledError:
         progress.clear()
-        click.echo("Operation continuing in background.\nUse `flota volume moves` to check progress.")
-        if (task := asyncio.current_task()) is not None:
-            task.uncancel()
+        continue_in_background("flota volume moves")
         return None
     finally:
         progress.clear()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from flota.cli.commands.image_pull import Progress
+from flota.cli.output.progress_bar import ProgressBar
 from flota.manager.clock import timestamp
 from flota.v1.local_pb2 import Image
 from tests.unit.cli.conftest import Flota
@@ -158,7 +158,7 @@ def test_prune_says_what_has_gone(daemon: Daemon, flota: Flota) -> None:
 
 def test_a_bar_shows_how_a_pull_goes(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    progress = Progress()
+    progress = ProgressBar()
     progress.show("Pulling from shop/web")
     progress.show("Downloading", 5_000_000, 10_000_000)
     progress.show("Downloading", 10_000_000, 10_000_000)
