@@ -18,7 +18,7 @@ from typing import Any
 
 from bench.store_objects import task
 from flota.manager import __main__ as manager_main
-from flota.manager.leader_loops import LeaderLoop
+from flota.manager.leader_loops import LoopGroup
 from flota.manager.process import Manager
 from flota.manager.store import Transaction
 from flota.v1.objects_pb2 import Config
@@ -31,7 +31,7 @@ class BenchManager(Manager):
 
     _numbers = itertools.count()
 
-    def _loops(self) -> list[LeaderLoop]:
+    def _loops(self) -> list[LoopGroup]:
         # Do not run the leader's loops that would remove the simulated tasks.
         return [] if os.environ.get("BENCH_WITHOUT_LOOPS") else super()._loops()
 

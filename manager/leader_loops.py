@@ -1,15 +1,31 @@
-"""Everything the leader's manager runs over the store: orchestrators, allocator, scheduler, and those that tidy up.
+"""The list of all loops that a manager runs while it leads.
 
-The assembly starts each loop as a task of one TaskGroup when this manager becomes leader and cancels them all when it
-no longer is. A loop holds nothing that the store does not: a new leader's loops begin by reading everything.
+A loop holds nothing that the store does not: after a restart or a change of leader it begins by reading the store.
 """
 
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Protocol
 
 from flota.manager.allocator.loop import Allocator
+from flota.manager.ca.rotation import RootRotator
 from flota.manager.clock import Clock
+from flota.manager.control.servicer import Control
+from flota.manager.controllers.acme.loop import CertificateLoop
+from flota.manager.controllers.features import Features
+from flota.manager.controllers.image_updates import FollowedImages
+from flota.manager.controllers.notifications.loop import Notifications
+from flota.manager.controllers.prefetching import Prefetcher
+from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.schedules.loop import Schedules
+from flota.manager.controllers.stacks.loop import StackController
+from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
+from flota.manager.dispatcher import Dispatcher
+from flota.manager.dispatcher.images.replicator import ImageReplicator
+from flota.manager.nodecalls import NodeCalls
+from flota.manager.nodecalls.registry import keep_image
 from flota.manager.operations import Operations
 from flota.manager.operations.rollbacks import rollback_refusal
 from flota.manager.orchestrator.enforcer import ConstraintEnforcer
@@ -18,8 +34,12 @@ from flota.manager.orchestrator.loop import Orchestrator
 from flota.manager.orchestrator.lost_nodes.orphans import Orphans
 from flota.manager.orchestrator.reaper import TaskReaper
 from flota.manager.orchestrator.rebalance.loop import Rebalancer
+from flota.manager.problems.loop import Problems
+from flota.manager.raft.node import RaftNode
 from flota.manager.scheduler.loop import Scheduler
 from flota.manager.store import Store
+from flota.manager.volumes.backups.jobs import BackupJobs
+from flota.manager.volumes.backups.loop import BackupLoop
 from flota.manager.volumes.home_tracker import Homes
 
 
@@ -28,7 +48,7 @@ class LeaderLoop(Protocol):
 
     @property
     def name(self) -> str:
-        """For logs."""
+        """The loop's name in logs and problems."""
         ...
 
     async def run(self) -> None:
@@ -36,19 +56,81 @@ class LeaderLoop(Protocol):
         ...
 
 
-def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
-    """Make the loops afresh; call it every time leadership is won. `rng` breaks ties and makes ids."""
-    allocator, scheduler = Allocator(store, clock), Scheduler(store, clock, rng)
-    return [
-        allocator,
-        Orchestrator(
-            store, clock, rng, Equipment(allocator, scheduler), lambda one: rollback_refusal(store.trial(), one)
-        ),
-        scheduler,
-        ConstraintEnforcer(store, clock),
-        Orphans(store, clock),
-        Homes(store, clock),
-        TaskReaper(store, clock),
-        Schedules(Operations(store, clock, rng)),
-        Rebalancer(store, clock, rng),
+@dataclass(frozen=True)
+class LoopGroup:
+    """Loops that are restarted together. `make` is called for each start."""
+
+    name: str
+    make: Callable[[], Sequence[LeaderLoop]]
+    is_essential: bool = False
+
+
+@dataclass(frozen=True)
+class ManagerParts:
+    """The parts of a manager process that loops need besides the store."""
+
+    node_id: str
+    raft: RaftNode
+    # The feature level that a Raft member has announced, by its Raft id.
+    level_of: Callable[[int], int]
+    dispatcher: Dispatcher
+    node_calls: NodeCalls
+    control: Control
+    backups: BackupJobs
+    problems: Problems
+    # Other loops that also answer RPCs. They live as long as the process, and reset their state when `run` ends.
+    servicers: Sequence[LeaderLoop]
+
+
+def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[LoopGroup]:
+    """All loops of the leader. Without `parts`, as in a simulation, only those that need nothing but the store."""
+    store, clock, rng = operations.store, operations.clock, operations.rng
+
+    def scheduling() -> list[LeaderLoop]:
+        allocator, scheduler = Allocator(store, clock), Scheduler(store, clock, rng)
+        equipment = Equipment(allocator, scheduler)
+        orchestrator = Orchestrator(store, clock, rng, equipment, lambda one: rollback_refusal(store.trial(), one))
+        return [allocator, orchestrator, scheduler, *([parts.dispatcher] if parts else [])]
+
+    groups = [
+        LoopGroup("scheduling", scheduling, is_essential=True),
+        _alone(lambda: ConstraintEnforcer(store, clock)),
+        _alone(lambda: Orphans(store, clock)),
+        _alone(lambda: Homes(store, clock)),
+        _alone(lambda: TaskReaper(store, clock)),
+        _alone(lambda: Schedules(operations)),
+        _alone(lambda: Rebalancer(store, clock, rng)),
     ]
+    if parts is None:
+        return groups
+    raft, dispatcher, node_calls = parts.raft, parts.dispatcher, parts.node_calls
+    return [
+        *groups,
+        *map(_reused, (node_calls, parts.control, parts.problems, *parts.servicers)),
+        _alone(lambda: ImageReplicator(store, dispatcher.image_holders, partial(keep_image, node_calls))),
+        _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
+        _alone(lambda: StackController(operations, parts.control.warnings)),
+        _alone(lambda: FollowedImages(operations)),
+        _alone(lambda: Features(store, lambda: raft.members, parts.level_of, parts.node_id)),
+        _alone(lambda: UnjoinedNodeReaper(store, raft, clock, lambda: raft.members)),
+        _alone(lambda: BackupLoop(parts.backups)),
+        _alone(lambda: RootRotator(store)),
+        _alone(lambda: Notifications(operations, parts.problems)),
+        _alone(lambda: CertificateLoop(operations, parts.node_id)),
+        _alone(lambda: RoleManager(store, raft, parts.node_id, dispatcher.knows_managers)),
+    ]
+
+
+def leader_loops(store: Store, clock: Clock, rng: Random) -> list[LeaderLoop]:
+    """New instances of the loops that need only the store, for simulations and benchmarks to run unsupervised."""
+    return [loop for group in loop_groups(Operations(store, clock, rng), None) for loop in group.make()]
+
+
+def _alone(make: Callable[[], LeaderLoop]) -> LoopGroup:
+    """A loop that is made anew for each restart."""
+    unused = [make()]
+    return LoopGroup(unused[0].name, lambda: [unused.pop() if unused else make()])
+
+
+def _reused(loop: LeaderLoop) -> LoopGroup:
+    return LoopGroup(loop.name, lambda: [loop])

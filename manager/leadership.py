@@ -1,7 +1,8 @@
-"""Runs the leader's loops while this manager leads, and only then.
+"""Runs the leader's loops while this manager leads, and restarts those that fail.
 
-When a loop fails with a defect, all loops are stopped, and begin again from the store after a pause, as a new leader's
-would. A manager whose loops keep failing transfers leadership: another one may do better.
+Each group of loops (leader_loops.py) is restarted by itself, with backoff, and begins again from the store as a new
+leader's would. Only when the essential group keeps failing is leadership transferred: without it no task starts, and
+another manager may do better.
 """
 
 import asyncio
@@ -9,61 +10,76 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from flota.base.background import TaskGroup, essential
-from flota.manager.leader_loops import LeaderLoop
+from flota.base.background import TaskGroup, cancel, essential
+from flota.base.backoff import Backoff
+from flota.manager.keyed_controller import KeyedController
+from flota.manager.leader_loops import LoopGroup
+from flota.manager.loop_health import LoopHealth
 from flota.manager.raft.interface import RaftError
 from flota.manager.raft.node import RaftNode
 
 _log = structlog.get_logger("leader")
-_FIRST_PAUSE = 0.5
-_MAX_PAUSE = 10.0
-# Failures in a row after which leadership is transferred.
+_INITIAL_DELAY, _MAX_DELAY = 0.5, 10.0
+# Consecutive failures of the essential group after which leadership is transferred.
 _MAX_FAILURES = 3
-# Seconds after which a run counts as healthy, and the failures before it are forgotten.
-_SOUND = 60.0
+# Seconds without an exception after which a group's earlier failures are forgotten.
+_HEALTHY_AFTER = 60.0
 
 
 class LeaderSupervisor:
-    """See the module's docstring. `loops` makes the loops afresh."""
+    """`groups` is called at the start of each term. Exceptions are recorded in `health`."""
 
-    def __init__(self, raft: RaftNode, loops: Callable[[], Sequence[LeaderLoop]]) -> None:
-        self._raft = raft
-        self._loops = loops
+    def __init__(self, raft: RaftNode, groups: Callable[[], Sequence[LoopGroup]], health: LoopHealth) -> None:
+        self._raft, self._groups, self._health = raft, groups, health
 
     async def run(self) -> None:
-        """Until cancelled, or the Raft member stops."""
+        """Runs until cancelled, or until the Raft member stops."""
         term: asyncio.Task[None] | None = None
         try:
             async for leads in self._raft.leadership():
-                await _end(term)
+                await cancel(term)
+                self._health.clear()
                 term = essential(self._term(), "the leader's work") if leads else None
         finally:
-            await _end(term)
+            await cancel(term)
 
     async def _term(self) -> None:
         _log.info("leading", term=self._raft.raft.term)
-        failures, pause = 0, _FIRST_PAUSE
+        async with TaskGroup() as tasks:
+            for group in self._groups():
+                tasks.create_task(self._supervise(group), name=group.name)
+
+    async def _supervise(self, group: LoopGroup) -> None:
+        backoff = Backoff(_INITIAL_DELAY, _MAX_DELAY)
+
+        def recovered() -> None:
+            backoff.reset()
+            self._health.recovered(group.name, "")
+
         while True:
-            began = asyncio.get_running_loop().time()
+            timer = asyncio.get_running_loop().call_later(_HEALTHY_AFTER, recovered)
             try:
-                async with TaskGroup() as group:
-                    for loop in self._loops():
-                        group.create_task(loop.run(), name=loop.name)
-            except ExceptionGroup as error:
-                _log.exception("a loop of the leader failed", exc_info=error)
-            if asyncio.get_running_loop().time() - began > _SOUND:
-                failures, pause = 0, _FIRST_PAUSE
-            failures += 1
-            if failures % _MAX_FAILURES == 0:
-                try:
-                    await self._raft.transfer_leadership()
-                except RaftError as error:
-                    _log.info("leadership cannot be transferred", reason=str(error))
-            await asyncio.sleep(pause)
-            pause = min(pause * 2, _MAX_PAUSE)
+                await self._run(group)
+            except Exception as error:  # noqa: BLE001 - reported, and the group is restarted
+                failures = self._health.failed(group.name, "", error)
+            finally:
+                timer.cancel()
+            if group.is_essential and failures % _MAX_FAILURES == 0:
+                await self._step_down()
+            await asyncio.sleep(backoff.next_delay())
 
+    async def _run(self, group: LoopGroup) -> None:
+        """Returns only by an exception."""
+        async with TaskGroup() as tasks:
+            for loop in group.make():
+                if isinstance(loop, KeyedController):
+                    loop.health = self._health
+                tasks.create_task(loop.run(), name=loop.name)
+        # A loop that ends by itself was cancelled by something other than this supervisor.
+        raise RuntimeError("the loop has stopped")
 
-async def _end(task: asyncio.Task[None] | None) -> None:
-    if task is not None:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
+    async def _step_down(self) -> None:
+        try:
+            await self._raft.transfer_leadership()
+        except RaftError as error:
+            _log.info("leadership cannot be transferred", reason=str(error))

@@ -24,34 +24,25 @@ from flota.manager.access.users import Users
 from flota.manager.autolock import Autolock, ManagerHere
 from flota.manager.bootstrap import begin_anew, create_cluster, take_over
 from flota.manager.ca.join import with_port
-from flota.manager.ca.rotation import RootRotator
 from flota.manager.ca.service import NodeCa
 from flota.manager.clock import SystemClock
 from flota.manager.control.event_summaries import summarize
 from flota.manager.control.servicer import Control
-from flota.manager.controllers.acme.loop import CertificateLoop
 from flota.manager.controllers.addresses import FloatingAddresses
-from flota.manager.controllers.features import Features
 from flota.manager.controllers.git_sync.loop import FollowedStacks
 from flota.manager.controllers.git_sync.repository import Repositories
-from flota.manager.controllers.image_updates import FollowedImages
 from flota.manager.controllers.load import LoadController
-from flota.manager.controllers.notifications.loop import Notifications
-from flota.manager.controllers.prefetching import Prefetcher
-from flota.manager.controllers.roles import RoleManager
 from flota.manager.controllers.sleeping import SleepingServices
-from flota.manager.controllers.stacks.loop import StackController
-from flota.manager.controllers.unjoined_nodes import UnjoinedNodeReaper
 from flota.manager.dispatcher import Dispatcher
-from flota.manager.dispatcher.images.replicator import ImageReplicator
 from flota.manager.dispatcher.liveness.unreachable_nodes import UnreachableNodes
-from flota.manager.leader_loops import LeaderLoop, leader_loops
+from flota.manager.leader_loops import LoopGroup, ManagerParts, loop_groups
 from flota.manager.leadership import LeaderSupervisor
 from flota.manager.logbroker import LogBroker
+from flota.manager.loop_health import LoopHealth
 from flota.manager.metrics import docker_names as swarm_metrics
 from flota.manager.metrics.store import StoreMetrics
 from flota.manager.nodecalls import DiskCalls, NetworkCheckCalls, NodeCalls, TaskCalls, UpgradeCalls
-from flota.manager.nodecalls.registry import WorkerRegistry, keep_image
+from flota.manager.nodecalls.registry import WorkerRegistry
 from flota.manager.operations import Operations
 from flota.manager.problems.loop import Problems
 from flota.manager.problems.metrics import ProblemMetrics
@@ -65,7 +56,6 @@ from flota.manager.routing import LeaderRouter
 from flota.manager.store import Store, WatchClosed
 from flota.manager.volumes.backups.calls import BackupCalls
 from flota.manager.volumes.backups.jobs import BackupJobs
-from flota.manager.volumes.backups.loop import BackupLoop
 from flota.manager.volumes.copies.loop import Copies
 from flota.manager.volumes.copies.nodes import CalledNodes
 from flota.manager.volumes.copies.service import VolumeCopies
@@ -130,6 +120,7 @@ class Manager:
         self._membership = MembershipServicer(self._feature_level)
         clock, rng = SystemClock(), SystemRandom()
         self._clock, self._rng = clock, rng
+        self._loop_health = LoopHealth()
         self._dispatcher = Dispatcher(
             self.store,
             clock,
@@ -237,7 +228,7 @@ class Manager:
                 group.create_task(self._follow_cluster(raft)),
                 group.create_task(self._follow_group(raft)),
                 group.create_task(Autolock(self.store, raft, self._here).run()),
-                group.create_task(LeaderSupervisor(raft, self._loops).run()),
+                group.create_task(LeaderSupervisor(raft, self._loops, self._loop_health).run()),
             ]
             await stopping.wait()
             self._router.stop_forwarding()
@@ -347,35 +338,30 @@ class Manager:
                 except WatchClosed:
                     continue
 
-    def _loops(self) -> list[LeaderLoop]:
+    def _loops(self) -> list[LoopGroup]:
         assert self.raft is not None
-        return [
-            *leader_loops(self.store, self._clock, self._rng),
-            self._dispatcher,
-            self._floating_addresses,
-            self._leases,
-            self._copies,
-            self._sleeping_services,
-            self._load_controller,
-            self._log_broker,
-            self._node_calls,
-            ImageReplicator(self.store, self._dispatcher.image_holders, partial(keep_image, self._node_calls)),
-            Prefetcher(self.store, self._clock, self._node_calls, self._dispatcher.credentials),
-            self._moves,
-            self._control,
-            self._audit,
-            StackController(self._operations, self._control.warnings),
-            self._followed,
-            FollowedImages(self._operations),
-            Features(self.store, self._members, self._level_of, self.config.node_id),
-            UnjoinedNodeReaper(self.store, self.raft, self._clock, self._members),
-            BackupLoop(self._backups),
-            RootRotator(self.store),
-            self._problems,
-            Notifications(self._operations, self._problems),
-            CertificateLoop(self._operations, self.config.node_id),
-            RoleManager(self.store, self.raft, self.config.node_id, self._dispatcher.knows_managers),
-        ]
+        parts = ManagerParts(
+            node_id=self.config.node_id,
+            raft=self.raft,
+            level_of=self._level_of,
+            dispatcher=self._dispatcher,
+            node_calls=self._node_calls,
+            control=self._control,
+            backups=self._backups,
+            problems=self._problems,
+            servicers=[
+                self._floating_addresses,
+                self._leases,
+                self._copies,
+                self._sleeping_services,
+                self._load_controller,
+                self._log_broker,
+                self._moves,
+                self._audit,
+                self._followed,
+            ],
+        )
+        return loop_groups(self._operations, parts)
 
     # What the services ask.
 

@@ -120,7 +120,8 @@ def _rows(collectors: Iterable[Collector]) -> list[Row]:
     rows = set()
     for collector in collectors:
         for family in collector.collect():
-            labels = [*getattr(collector, "_labelnames", ()), *(key for one in family.samples for key in one.labels)]
+            declared = getattr(collector, "_labelnames", ()) or getattr(family, "_labelnames", ())
+            labels = [*declared, *(key for one in family.samples for key in one.labels)]
             name = f"{family.name}_total" if family.type == "counter" else family.name
             if isinstance(family, WrittenFamily):
                 labels += [key for line in family.lines for key in _LABEL.findall(line) if key not in labels_of(Task())]

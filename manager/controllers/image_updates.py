@@ -4,18 +4,19 @@ Each digest is tried once. A registry is asked once for each image and login, ho
 """
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import Enum, auto
+from typing import NamedTuple
 
 import structlog
 
-from flota.base.background import TaskGroup
+from flota.base.backoff import doubled
 from flota.manager.access.owners import caller_of
+from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operation, Operations, services
 from flota.manager.orchestrator.decision_log import note
 from flota.manager.orchestrator.update import update_status
 from flota.manager.store import Event, StoreError, Transaction
-from flota.manager.watch_loop import WatchLoop
 from flota.rpc.errors import FlotaError, OutOfSequence, Unavailable
 from flota.v1.local_pb2 import ResolveImageResponse
 from flota.v1.objects_pb2 import Service
@@ -26,11 +27,15 @@ _log = structlog.get_logger("following")
 _BY = "follow-image"
 # Seconds between polls unless the spec says otherwise, and at most after errors.
 EVERY, _MAX_BACKOFF = 300.0, 3600.0
-_AT_ONCE = 4
 # The media type of an answer with the id of a node's image in place of a digest.
 _IMAGE_ID = "application/vnd.oci.image.config.v1+json"
-# The image's name with its tag, and the login for it.
-_Key = tuple[str, str]
+
+
+class _Tag(NamedTuple):
+    """An image's name with its tag, and the registry login that resolves it."""
+
+    image: str
+    login: str
 
 
 class Action(Enum):
@@ -52,72 +57,66 @@ def decide(service: Service, digest: str) -> Action:
     return Action.NOTHING if is_busy or digest in ("", own, tried) else Action.UPDATE
 
 
-class FollowedImages(WatchLoop):
-    """A loop of the leader."""
+class FollowedImages(KeyedController[_Tag | str]):
+    """A key is a tag to poll, or the id of a service whose failed update has to be rolled back."""
 
     name = "followed images"
     kinds = ("service",)
+    max_concurrency = 4
 
     def __init__(self, operations: Operations) -> None:
         super().__init__(operations.store, operations.clock)
         self._operations = operations
-        self._services: dict[str, _Key] = {}
-        # When to ask next, and how often in a row that has failed.
-        self._due: dict[_Key, tuple[float, int]] = {}
-        self._failing: set[str] = set()
+        self._services: dict[str, _Tag] = {}
+        # The tags that are being polled, with the number of consecutive polls that failed.
+        self._errors: dict[_Tag, int] = {}
 
-    def _begin(self) -> Iterator[None]:
+    def _all_keys(self) -> Iterator[_Tag | str]:
         self._services.clear()
         for service in self._store.services:
-            self._take(service)
-            yield
+            yield from self._take(service)
 
-    def _note(self, events: Iterable[Event]) -> None:
-        for event in events:
-            self._services.pop(event.object.id, None)
-            if isinstance(event.object, Service) and event.kind != StoreAction.KIND_REMOVE:
-                self._take(event.object)
+    def _keys_of(self, event: Event) -> Iterator[_Tag | str]:
+        self._services.pop(event.object.id, None)
+        if isinstance(event.object, Service) and event.kind != StoreAction.KIND_REMOVE:
+            yield from self._take(event.object)
 
-    def _take(self, service: Service) -> None:
+    def _take(self, service: Service) -> Iterator[_Tag | str]:
         if not service.spec.HasField("follow_image"):
             return
         container = service.spec.task.container
-        key = self._services[service.id] = container.image.partition("@")[0], container.registry_auth
-        at, errors = self._due.get(key, (self._clock.now(), 0))
-        self._due[key] = at if errors else min(at, self._clock.now() + _every(service)), errors
+        tag = self._services[service.id] = _Tag(container.image.partition("@")[0], container.registry_auth)
+        if tag not in self._errors:
+            self._errors[tag] = 0
+            yield tag
+        elif not self._errors[tag]:
+            # The service may ask for a shorter interval than the others with this tag.
+            self.enqueue(tag, _every(service))
         if decide(service, "") is Action.ROLL_BACK:
-            self._failing.add(service.id)
+            yield service.id
 
-    def _wake_at(self) -> float | None:
-        return min((at for at, _ in self._due.values()), default=None)
+    def _describe(self, key: _Tag | str) -> str:
+        return f"image {key.image}" if isinstance(key, _Tag) else f"service {key}"
 
-    def _is_due(self) -> bool:
-        return bool(self._failing) or ((at := self._wake_at()) is not None and at <= self._clock.now())
-
-    async def _round(self) -> float:
-        while self._failing:
-            await self._act(self._failing.pop(), ResolveImageResponse(), "")
-        due = [key for key, (at, _) in self._due.items() if at <= self._clock.now()]
-        async with TaskGroup() as group:
-            for key in due[:_AT_ONCE]:
-                group.create_task(self._ask(key))
-        return 0.0
-
-    async def _ask(self, key: _Key) -> None:
-        own = [id for id, its in self._services.items() if its == key]
+    async def _reconcile(self, key: _Tag | str) -> float | None:
+        if not isinstance(key, _Tag):
+            await self._act(key, ResolveImageResponse(), "")
+            return None
+        own = [id for id, tag in self._services.items() if tag == key]
         every = min((_every(one) for one in map(self._store.services.get, own) if one is not None), default=0.0)
         if not every:
-            del self._due[key]
-            return
+            self._errors.pop(key, None)
+            return None
         try:
             found, error, errors = await self._operations.resolve_image(*key), "", 0
             if found.media_type == _IMAGE_ID:
                 raise Unavailable("the tag leads to a node's own image, or its registry does not answer")
         except FlotaError as failure:
-            found, error, errors = ResolveImageResponse(), str(failure), self._due[key][1] + 1
-        self._due[key] = self._clock.now() + max(every, min(every * 2.0 ** min(errors, 10), _MAX_BACKOFF)), errors
+            found, error, errors = ResolveImageResponse(), str(failure), self._errors[key] + 1
+        self._errors[key] = errors
         for service_id in own:
             await self._act(service_id, found, error)
+        return max(every, doubled(every, _MAX_BACKOFF, errors))
 
     async def _act(self, service_id: str, found: ResolveImageResponse, error: str) -> None:
         service = self._store.services.get(service_id)

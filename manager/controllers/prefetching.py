@@ -4,48 +4,57 @@ A new leader asks again whoever has not answered in the store: a node that has t
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
-from flota.base.background import cancel
 from flota.manager.changes import Group, commit
 from flota.manager.clock import Clock
+from flota.manager.keyed_controller import KeyedController
 from flota.manager.nodecalls import NodeCalls
 from flota.manager.orchestrator.decision_log import UPDATE, note
 from flota.manager.orchestrator.tasks import is_heard
 from flota.manager.orchestrator.update import prefetch
 from flota.manager.orchestrator.update.update_status import is_under_way
 from flota.manager.store import Event, Store
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import DeadlineExceeded, FlotaError, Unavailable
 from flota.specs.services.task_images import images_of
 from flota.v1.local_pb2 import PrefetchImagesRequest, PrefetchImagesResponse
-from flota.v1.objects_pb2 import Service, Task
+from flota.v1.objects_pb2 import Node, Service, Task
 
-# As for a task: tries after a temporary fault, and seconds between them.
+# Attempts after a transient error, and the seconds between them. A task's image pull uses the same.
 _ATTEMPTS, _PAUSE = 10, 1.0
-# Seconds after which answers are stored although other nodes still fetch. Not at once: each write makes the version
-# stale that a user's next change of the service names.
+# Seconds after which answers are stored while other nodes still fetch. Each write changes the service's version, which
+# makes a user's concurrent update fail, so answers are batched.
 _STORED_WITHIN = 5.0
-# Seconds of rest for each task that a round has looked at: in a large update, events never cease.
+# Seconds to pause for each task of a checked service. Without it, a large update would keep this controller busy.
 _REST_PER_TASK = 0.000_2
 # Characters of a node's error that are stored.
-_LONGEST = 400
+_MAX_ERROR_LENGTH = 400
 
 
-class _Calls:
-    """The calls for one spec of a service. Each gives its node's error, or ""."""
+@dataclass
+class _Fetches:
+    """The fetches for one spec of a service."""
 
-    def __init__(self, request: PrefetchImagesRequest) -> None:
-        self.request = request
-        self.by_node: dict[str, asyncio.Task[str]] = {}
-        # When the answers that have come are stored at the latest (wall seconds).
-        self.store_at: float | None = None
+    request: PrefetchImagesRequest
+    # By node id: None while the node is fetching, then its error, or "" for success.
+    answers: dict[str, str | None] = field(default_factory=dict)
+    # When the answers received so far must be stored, in wall seconds.
+    store_at: float | None = None
 
 
-class Prefetcher(WatchLoop):
-    """A loop of the leader. `credentials` gives X-Registry-Auth for an image from the managers' helpers, or ""."""
+class _Key(NamedTuple):
+    """With a node, the call that makes it fetch. Without one, the bookkeeping for the service."""
+
+    service_id: str
+    node_id: str = ""
+
+
+class Prefetcher(KeyedController[_Key]):
+    """`credentials` returns X-Registry-Auth for an image from the managers' credential helpers, or ""."""
 
     name = "image prefetch"
     kinds = ("service", "task", "node")
@@ -57,84 +66,69 @@ class Prefetcher(WatchLoop):
         self._nodes = nodes
         self._credentials = credentials
         self._updating: set[str] = set()
-        self._dirty: set[str] = set()
-        self._calls: dict[str, _Calls] = {}
+        self._fetches: dict[str, _Fetches] = {}
 
-    async def run(self) -> None:
-        """Runs until cancelled."""
-        try:
-            await super().run()
-        finally:
-            await cancel(*(call for calls in self._calls.values() for call in calls.by_node.values()))
+    def _all_keys(self) -> list[_Key]:
+        self._updating.update(service.id for service in self._store.services if is_under_way(service))
+        return [_Key(service_id) for service_id in sorted(self._updating)]
 
-    def _begin(self) -> Iterator[None]:
-        self._dirty |= self._updating
-        for service in self._store.services:
-            self._note_service(service)
-            yield
+    def _keys_of(self, event: Event) -> list[_Key]:
+        thing = event.object
+        if isinstance(thing, Node):
+            return [_Key(service_id) for service_id in sorted(self._updating)]
+        if isinstance(thing, Service) and is_under_way(thing):
+            self._updating.add(thing.id)
+        service_id = thing.service_id if isinstance(thing, Task) else thing.id
+        return [_Key(service_id)] if service_id in self._updating else []
 
-    def _note(self, events: Iterable[Event]) -> None:
-        for event in events:
-            if isinstance(event.object, Service):
-                self._note_service(event.object)
-            elif not isinstance(event.object, Task):
-                self._dirty |= self._updating
-            elif event.object.service_id in self._updating:
-                self._dirty.add(event.object.service_id)
+    def _describe(self, key: _Key) -> str:
+        service = self._store.services.get(key.service_id)
+        return f"service {service.spec.annotations.name if service is not None else key.service_id}"
 
-    def _note_service(self, service: Service) -> None:
-        if is_under_way(service) or service.id in self._updating:
-            self._updating.add(service.id)
-            self._dirty.add(service.id)
+    async def _reconcile(self, key: _Key) -> float | None:
+        if key.node_id:
+            await self._fetch(key)
+            return None
+        delay = await self._advance(key.service_id)
+        await asyncio.sleep(self._store.tasks.count("service", key.service_id) * _REST_PER_TASK)
+        return delay
 
-    def _is_due(self) -> bool:
-        now = self._clock.now()
-        self._dirty.update(key for key, one in self._calls.items() if one.store_at is not None and one.store_at <= now)
-        return bool(self._dirty)
-
-    def _wake_at(self) -> float | None:
-        return min((one.store_at for one in self._calls.values() if one.store_at is not None), default=None)
-
-    async def _round(self) -> float:
-        dirty, self._dirty = sorted(self._dirty), set()
-        groups, checked_at = [], 0
-        for service_id in dirty:
-            checked_at += self._store.tasks.count("service", service_id)
-            if (changed := await self._advance(service_id)) is not None:
-                groups.append(Group(service_id, update=[changed]))
-        refused, failed = await commit(self._store, groups)
-        self._dirty |= refused | failed
-        return RETRY_DELAY if failed else checked_at * _REST_PER_TASK
-
-    async def _advance(self, service_id: str) -> Service | None:
-        """Begin and end calls; the service with new answers, if it is time to store them."""
+    async def _advance(self, service_id: str) -> float | None:
+        """Start and cancel fetches, and store their answers. Returns the seconds until answers must be stored."""
         service = self._store.services.get(service_id) or Service()
         missing, request = prefetch.missing(service, self._store), _request(service)
         if not is_under_way(service):
             self._updating.discard(service_id)
-        calls = self._calls.setdefault(service_id, _Calls(request))
-        needless = [one for one in calls.by_node if one not in missing or calls.request != request]
-        await cancel(*(calls.by_node.pop(one) for one in needless))
+        fetches = self._fetches.setdefault(service_id, _Fetches(request))
+        for node_id in [one for one in fetches.answers if one not in missing or fetches.request != request]:
+            del fetches.answers[node_id]
+            self.interrupt(_Key(service_id, node_id))
         if not missing:
-            del self._calls[service_id]
+            del self._fetches[service_id]
             return None
-        calls.request = request
-        for node_id in sorted(missing - calls.by_node.keys()):
-            call = calls.by_node[node_id] = asyncio.create_task(self._ask(node_id, request), name=self.name)
-            call.add_done_callback(partial(self._answered, service_id))
-        done = {node_id: call.result() for node_id, call in calls.by_node.items() if call.done()}
+        fetches.request = request
+        for node_id in sorted(missing - fetches.answers.keys()):
+            fetches.answers[node_id] = None
+            self.enqueue(_Key(service_id, node_id))
+        done = {node_id: error for node_id, error in fetches.answers.items() if error is not None}
         now = self._clock.now()
-        calls.store_at = (calls.store_at or now + _STORED_WITHIN) if done else None
-        if calls.store_at is None or (len(done) < len(missing) and now < calls.store_at):
+        fetches.store_at = (fetches.store_at or now + _STORED_WITHIN) if done else None
+        if fetches.store_at is None:
             return None
-        calls.store_at = None
-        return _with_answers(service, done, now, last=len(done) == len(missing))
+        if len(done) < len(missing) and now < fetches.store_at:
+            return fetches.store_at - now
+        changed = _with_answers(service, done, now, last=len(done) == len(missing))
+        stale, failed = await commit(self._store, [Group(service_id, update=[changed])])
+        if stale or failed:
+            return RETRY_DELAY if failed else 0.0
+        fetches.store_at = None
+        return None
 
-    def _answered(self, service_id: str, call: "asyncio.Task[str]") -> None:
-        if not call.cancelled():
-            self._dirty.add(service_id)
-            if self._changes is not None:
-                self._changes.nudge()
+    async def _fetch(self, key: _Key) -> None:
+        fetches = self._fetches.get(key.service_id)
+        if fetches is not None and fetches.answers.get(key.node_id, "") is None:
+            fetches.answers[key.node_id] = await self._ask(key.node_id, fetches.request)
+            self.enqueue(_Key(key.service_id))
 
     async def _ask(self, node_id: str, request: PrefetchImagesRequest) -> str:
         attempts = 0
@@ -148,7 +142,7 @@ class Prefetcher(WatchLoop):
                 # A node that does not answer has not failed: it returns, or goes down and is not waited for.
                 attempts += is_heard(self._store.nodes.get(node_id))
                 if attempts == _ATTEMPTS or not isinstance(error, Unavailable | DeadlineExceeded):
-                    return str(error)[:_LONGEST] or type(error).__name__
+                    return str(error)[:_MAX_ERROR_LENGTH] or type(error).__name__
             else:
                 return ""
             await asyncio.sleep(_PAUSE)

@@ -114,7 +114,7 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
 
     def image_holders(self) -> ImageHolders | None:
         """Which nodes have which images; None while this manager does not lead."""
-        return self._term.images if self._term is not None else None
+        return self._term.images.holders if self._term is not None else None
 
     async def credentials(self, image: str) -> str:
         """X-Registry-Auth for the registry of an image; empty without a helper. Raises Unavailable."""
@@ -230,21 +230,21 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         cluster = self._store.cluster
         if not request.reference.startswith("sha256:") and not features.supports(cluster, features.IMAGE_IDS):
             raise Unsupported("images are called by their ids ten minutes after the last manager was upgraded")
-        if caller.kind == Kind.CALLER_WORKER and not term.runs(caller.node_id, request.reference):
+        if caller.kind == Kind.CALLER_WORKER and not term.images.runs(caller.node_id, request.reference):
             return GetImageHoldersResponse()
-        found = term.images.find(request.reference, caller.node_id)
+        found = term.images.holders.find(request.reference, caller.node_id)
         if request.or_pulled and not found.id:
-            users = partial(term.runs, reference=request.reference)
-            return term.images.find_pulled(request.reference, caller.node_id, users)
+            users = partial(term.images.runs, reference=request.reference)
+            return term.images.holders.find_pulled(request.reference, caller.node_id, users)
         return found
 
     async def ClaimLayer(self, request: ClaimLayerRequest, context: Any) -> ClaimLayerResponse:
         """Raises Unavailable. A node whose tasks do not need the image is sent to the registry."""
         term, node_id = self._now(), current_caller().node_id
-        name = term.needed(node_id, request.reference)
+        name = term.images.needed(node_id, request.reference)
         if name is None:
             return ClaimLayerResponse()
-        return ClaimLayerResponse(sources=term.images.claim(name, request.image_id, request.digest, node_id))
+        return ClaimLayerResponse(sources=term.images.holders.claim(name, request.image_id, request.digest, node_id))
 
     async def GetNeededImages(self, request: GetNeededImagesRequest, context: Any) -> GetNeededImagesResponse:
         """Raises Unavailable."""
@@ -266,5 +266,5 @@ class Dispatcher(dispatcher_pb2_grpc.DispatcherServicer):
         """Raises Unavailable."""
         term = self._now()
         if request.reference:
-            return GetImageAccessResponse(allowed=term.needed(request.node_id, request.reference) is not None)
-        return GetImageAccessResponse(allowed=term.may_have(request.node_id, request.image_id))
+            return GetImageAccessResponse(allowed=term.images.needed(request.node_id, request.reference) is not None)
+        return GetImageAccessResponse(allowed=term.images.may_have(request.node_id, request.image_id))

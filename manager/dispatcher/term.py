@@ -19,17 +19,16 @@ from flota.manager.dispatcher.assignments import Assignments, Key, Urgency
 from flota.manager.dispatcher.attachment_tasks import take_place
 from flota.manager.dispatcher.identity.clones import Clones, Machine
 from flota.manager.dispatcher.identity.namesakes import Namesakes, is_new
-from flota.manager.dispatcher.images.holders import ImageHolders
-from flota.manager.dispatcher.images.rights import needed_by
+from flota.manager.dispatcher.images.access import ImageAccess
 from flota.manager.dispatcher.liveness.presence import RESTART_WITHIN, TOLD_WITHIN, Presence
 from flota.manager.dispatcher.loop_share import LoopShare
 from flota.manager.dispatcher.metrics import REGISTRATIONS, SESSIONS
 from flota.manager.dispatcher.networks.connection_draining import ConnectionDraining
-from flota.manager.dispatcher.networks.local_subnets import OfferedSubnets
 from flota.manager.dispatcher.node_writer import NodeWriter, State, StatusChange
 from flota.manager.dispatcher.outbox import Outbox, gap
 from flota.manager.dispatcher.sanitizing import bound
 from flota.manager.dispatcher.session import Session
+from flota.manager.dispatcher.session_contents import SessionContents, affects_sessions
 from flota.manager.dispatcher.status import StatusWriter, Update
 from flota.manager.steps import go_through
 from flota.manager.store import Event, Store, WatchClosed, Watcher
@@ -37,11 +36,9 @@ from flota.rpc.auth.callers import Caller
 from flota.rpc.errors import FailedPrecondition, FlotaError, NotFound, Unavailable
 from flota.specs.networks.required_tunnels import cuts_at
 from flota.v1.dispatcher_pb2 import AssignmentsMessage, AttachNetworkRequest, SessionMessage, SessionRequest
-from flota.v1.image_references import ImageReference
 from flota.v1.images_pb2 import HeldImages
 from flota.v1.node_addresses import node_address
-from flota.v1.objects_pb2 import Cluster, FloatingAddress, Node, NodeDescription, NodeUsage, Task
-from flota.v1.specs_pb2 import ClusterSpec
+from flota.v1.objects_pb2 import Cluster, Node, NodeDescription, NodeUsage, Task
 from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeRole, NodeState, Peer
 
@@ -75,27 +72,24 @@ class Term:
         unreachable: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._store, self._clock = store, clock
-        self._ask_managers, self._ask_root_ca = managers, root_ca
         self._time = asyncio.get_running_loop().time
         self._nodes = NodeWriter(store, clock)
         self._statuses = StatusWriter(store, clock, own_node_id, lambda: self._assignments.unready)
         self._presence = Presence(rng, self._moved, own_node_id, unreachable)
         self._own_node_id = own_node_id
         self._clones = Clones()
-        self._offered = OfferedSubnets(store)
+        self._contents = SessionContents(store, managers, root_ca)
         # Of the managers that were heard of: when each got its present address, in wall seconds.
         self._moved_at: dict[str, int] = {}
         self._namesakes = Namesakes(store, clock)
         # How full each node is, as its last heartbeat said.
         self.usage: dict[str, NodeUsage] = {}
-        self.images = ImageHolders(rng, self._host, self._processor)
+        self.images = ImageAccess(store, rng)
         self._outboxes: dict[str, Outbox] = {}
         self._withdrawals = ConnectionDraining(self._stop_task)
         self._pace = LoopShare()
         # For complete sets: all workers ask a new leader for theirs at once, and each takes a millisecond or more.
         self._first_messages = LoopShare(turns=4)
-        self._managers = managers()
-        self._root_ca = root_ca()
         self._error: FlotaError | None = None
         # Whether nodes can be told what they shall have.
         self._knows_all = asyncio.Event()
@@ -195,21 +189,9 @@ class Term:
         sent: SessionMessage | None = None
         while session.is_open():
             node = self._store.nodes.get(session.node_id)
-            if node is not None and (sent is None or self._is_news(sent, node)):
-                sent = SessionMessage(
-                    session_id=session.id,
-                    node=node,
-                    managers=self._managers,
-                    root_ca=self._root_ca,
-                    takes_reports=True,
-                    namesakes=namesakes,
-                    warnings=warnings,
-                    floating_addresses=self._floating_addresses(node.id),
-                    succeeds_to_floating_addresses=self._succeeds(node.id),
-                    registry_mirrors=self._spec().registry_mirrors,
-                    insecure_registries=self._spec().insecure_registries,
-                    local_subnets=self._offered.current,
-                )
+            if node is not None and (sent is None or self._contents.is_outdated(sent, node)):
+                sent = self._contents.message(session.id, node)
+                sent.MergeFrom(SessionMessage(namesakes=namesakes, warnings=warnings))
                 yield sent
                 session.managers = list(sent.managers)
             await session.notified()
@@ -219,13 +201,14 @@ class Term:
         # `cuts_at` reads all nodes, and many may join at once.
         if node is None or not is_new(node, self._clock.now()) or not self._assignments.may_be_apart(node):
             return []
-        return [f"{cut.cause}; {cut.remedy}" for cut in cuts_at(node_id, self._store.nodes, self._spec().node_tunnels)]
+        tunnels = (self._store.cluster or Cluster()).spec.node_tunnels
+        return [f"{cut.cause}; {cut.remedy}" for cut in cuts_at(node_id, self._store.nodes, tunnels)]
 
     def knows_managers(self, node_id: str) -> bool:
         """Whether the node's worker was told of the managers there are now; False without a session."""
         self.check_managers()
         session = self._presence.current(node_id)
-        return session is not None and session.managers == self._managers
+        return session is not None and session.managers == self._contents.managers
 
     def close_session(self, session: Session) -> None:
         """The session's stream has ended, by either side."""
@@ -267,43 +250,10 @@ class Term:
             self.usage[node_id] = usage
         if images is not None:
             bound(images)
-            self.images.put(node_id, images)
+            self.images.holders.put(node_id, images)
         if description is not None:
             self._nodes.want(node_id, StatusChange(NodeState.NODE_STATE_READY, "", description))
         return period
-
-    def _host(self, node_id: str) -> str:
-        """Where other nodes reach it; empty when they cannot."""
-        node = self._store.nodes.get(node_id)
-        if node is None or node.status.state != NodeState.NODE_STATE_READY:
-            return ""
-        return node.description.data_path_address or node.status.address
-
-    def _processor(self, node_id: str) -> str:
-        node = self._store.nodes.get(node_id)
-        return node.description.platform.architecture if node is not None else ""
-
-    def runs(self, node_id: str, reference: str) -> bool:
-        """Whether a task of the node needs an image: named by a digest, or in full with its tag."""
-        return reference in self._images_of(node_id)
-
-    def may_have(self, node_id: str, image_id: str) -> bool:
-        """Whether a node may get an image from another one."""
-        node = self._store.nodes.get(node_id)
-        return node is not None and (
-            node.role == NodeRole.NODE_ROLE_MANAGER
-            or any(self.images.means(reference, image_id) for reference in self._images_of(node_id))
-        )
-
-    def needed(self, node_id: str, reference: str) -> ImageReference | None:
-        """The image of that full name, if the node is in the cluster and its tasks need it."""
-        names = needed_by(node_id, self._store) if self._store.nodes.get(node_id) is not None else ()
-        return next((name for name in names if str(name) == reference), None)
-
-    def _images_of(self, node_id: str) -> set[str]:
-        """What the images of a node's tasks are called: by digest, if there is one, else by name and tag."""
-        kept = {self.images.keeping[node_id]} if node_id in self.images.keeping else set()
-        return kept | {name.digest or str(name) for name in needed_by(node_id, self._store)}
 
     def own_task(self, node_id: str, session_id: str, task_id: str) -> Task:
         """A task of the node. Raises FailedPrecondition, NotFound."""
@@ -362,7 +312,7 @@ class Term:
     async def _follow(self) -> None:
         while True:
             try:
-                await go_through(self._offered.begin())
+                await go_through(self._contents.subnets.begin())
                 self._notify_all()
                 await go_through(self._assignments.begin())
                 self._catch_up()
@@ -390,18 +340,14 @@ class Term:
         events = [self._events.popleft() for _ in range(min(count, len(self._events)))]
         self._assignments.note(events)
         for event in events:
-            if self._offered.note(event):
+            if self._contents.subnets.note(event):
                 self._notify_all()
             if isinstance(event.object, Node):
                 self._note_node(event.object, event)
             elif isinstance(event.object, Cluster):
                 self._set_period()
                 self.check_managers()
-                if isinstance(event.old, Cluster) and (
-                    event.old.floating_addresses != event.object.floating_addresses
-                    or event.old.floating_address_successors != event.object.floating_address_successors
-                    or _registries(event.old.spec) != _registries(event.object.spec)
-                ):
+                if isinstance(event.old, Cluster) and affects_sessions(event.old, event.object):
                     self._notify_all()
 
     def _notify_all(self) -> None:
@@ -446,10 +392,8 @@ class Term:
         return self._time() - began
 
     def check_managers(self) -> None:
-        """Tell workers of a change: one that knows a single manager, as the others have just joined, depends on it."""
-        managers, root_ca = self._ask_managers(), self._ask_root_ca()
-        if managers != self._managers or root_ca != self._root_ca:
-            self._managers, self._root_ca = managers, root_ca
+        """Tell workers if the managers have changed. A worker can fail over only to managers that it knows."""
+        if self._contents.refresh():
             self._notify_all()
 
     # What follows from it.
@@ -500,46 +444,12 @@ class Term:
         if task is not None:
             self._touch((task.node_id,), (("task", task_id),), Urgency.OWN)
 
-    def _floating_addresses(self, node_id: str) -> list[FloatingAddress]:
-        """Those that the node may hold."""
-        cluster = self._store.cluster
-        return [one for one in cluster.floating_addresses if one.node_id == node_id] if cluster is not None else []
-
-    def _succeeds(self, node_id: str) -> bool:
-        """Whether the node asks for floating addresses although it has none."""
-        cluster = self._store.cluster
-        return cluster is not None and node_id in cluster.floating_address_successors
-
     def _set_period(self) -> None:
         cluster = self._store.cluster
         period = 0.0
         if cluster is not None and cluster.spec.dispatcher.HasField("heartbeat_period"):
             period = cluster.spec.dispatcher.heartbeat_period.ToTimedelta().total_seconds()
         self._presence.asked_period = period or DEFAULT_PERIOD
-
-    def _is_news(self, sent: SessionMessage, node: Node) -> bool:
-        """Whether the worker cares about the difference (not about its own state, say)."""
-        known = sent.node
-        return (
-            known.spec != node.spec
-            or known.role != node.role
-            or known.certificate != node.certificate
-            # It uses a new one only when it knows that managers have it.
-            or known.description.tunnel_keys != node.description.tunnel_keys
-            or list(sent.managers) != self._managers
-            or sent.root_ca != self._root_ca
-            or list(sent.floating_addresses) != self._floating_addresses(node.id)
-            or sent.succeeds_to_floating_addresses != self._succeeds(node.id)
-            or _registries(sent) != _registries(self._spec())
-            or self._offered.current not in (None, sent.local_subnets)
-        )
-
-    def _spec(self) -> ClusterSpec:
-        return self._store.cluster.spec if self._store.cluster is not None else ClusterSpec()
-
-
-def _registries(settings: ClusterSpec | SessionMessage) -> tuple[list[str], list[str]]:
-    return list(settings.registry_mirrors), list(settings.insecure_registries)
 
 
 def _address_of(caller: Caller, node: Node, description: NodeDescription) -> str:

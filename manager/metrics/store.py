@@ -6,10 +6,8 @@ from collections.abc import Iterable, Sized
 from prometheus_client import REGISTRY, CollectorRegistry, Gauge
 
 from flota.base.background import TaskGroup
-from flota.manager.metrics.backups import BackupMetrics
-from flota.manager.metrics.certificates import CertificateMetrics
 from flota.manager.metrics.services import ServiceMetrics
-from flota.manager.metrics.volume_copies import CopyMetrics
+from flota.manager.metrics.store_gauges import BackupMetrics, CertificateMetrics, CopyMetrics
 from flota.manager.store import Event, Store, WatchClosed
 from flota.v1.objects_pb2 import Node, Task
 from flota.v1.store_pb2 import StoreAction

@@ -49,7 +49,8 @@ ALSO = {"flota/cli/commands/migrate.py": {"flota.gateway"}, "flota/cli/commands/
 # everything below its name that has no entry of its own.
 LAYERS = {
     "flota.manager": """
-        clock steps store raft routing autolock availability task_status watch_loop ca access bootstrap
+        clock steps store raft routing autolock availability task_status watch_loop loop_health keyed_controller
+        ca access bootstrap
         scheduler.demand volumes.users volumes.external_volumes volumes.homes scheduler
         orchestrator.decision_log orchestrator.update.update_status orchestrator.rollout.gate_status
         allocator.addresses allocator.networks

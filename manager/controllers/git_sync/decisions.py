@@ -5,6 +5,7 @@ import hashlib
 from collections.abc import Iterable
 from enum import Enum, auto
 
+from flota.base.backoff import doubled
 from flota.manager.clock import timestamp
 from flota.stacks.plan import Plan
 from flota.stacks.records import CONVERGED
@@ -44,7 +45,7 @@ def decide(status: FollowStatus, run: StackRun | None, is_due: bool) -> Step:
 def pause(spec: FollowSpec, errors: int) -> float:
     """Seconds until the next poll, after so many in a row that failed."""
     every = spec.every.ToNanoseconds() / 1e9 or EVERY
-    return max(every, min(every * 2.0 ** min(errors, 10), _MAX_BACKOFF))
+    return max(every, doubled(every, _MAX_BACKOFF, errors))
 
 
 def is_to_deploy(status: FollowStatus, head: str) -> bool:

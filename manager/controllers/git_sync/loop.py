@@ -1,63 +1,63 @@
-"""The leader's loop for followed stacks: a follower for each."""
+"""The controller for stacks that follow a git repository. syncer.py does the work for each of them."""
 
-import asyncio
 from collections.abc import Iterable, Iterator
 
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import REGISTRY, Collector
 
-from flota.base.background import TaskGroup
 from flota.manager.clock import seconds
 from flota.manager.controllers.git_sync import decisions
 from flota.manager.controllers.git_sync.repository import Repositories
 from flota.manager.controllers.git_sync.syncer import StackSyncer
 from flota.manager.controllers.stacks import lock
+from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operations
 from flota.manager.store import Event
-from flota.manager.watch_loop import WatchLoop
 from flota.specs.git_sync import state_of
 from flota.v1.following_pb2 import FollowedStack
 from flota.v1.stack_pb2 import StackRun
+from flota.v1.store_pb2 import StoreAction
 
-# Seconds for which webhooks gather: a flood of them causes one look in this time.
-_GATHER = 1.0
-# Seconds over which a new leader's first looks are spread, at most.
-_SPREAD = 60.0
+# Seconds between a webhook and the poll that it causes, so that a flood of webhooks causes only one.
+_WEBHOOK_DELAY = 1.0
+# A new leader spreads its first polls over at most this many seconds.
+_MAX_SPREAD = 60.0
 
 
-class FollowedStacks(WatchLoop, Collector):
-    """A loop of the leader; the calls about followed stacks ask it, too."""
+class FollowedStacks(KeyedController[str], Collector):
+    """The keys are the ids of followed stacks. The RPC handlers for followed stacks also use this object."""
 
     name = "followed stacks"
     kinds = ("followed_stack", "stack_run")
+    retry_delays = 2.0, 300.0
 
     def __init__(self, operations: Operations, repositories: Repositories, watchers: lock.Followers) -> None:
         super().__init__(operations.store, operations.clock)
         self._operations, self.repositories = operations, repositories
         # Which runs a client is waiting for.
         self._watchers = watchers
-        self._followers: dict[str, tuple[StackSyncer, asyncio.Task[None]]] = {}
+        self._syncers: dict[str, StackSyncer] = {}
 
     async def run(self) -> None:
         """Runs until cancelled."""
         await self.repositories.clear()
         REGISTRY.register(self)
         try:
-            async with TaskGroup() as self._group:
-                await super().run()
+            await super().run()
         finally:
             REGISTRY.unregister(self)
-            self._followers.clear()
+            self._syncers.clear()
 
     def poll_soon(self, stack: FollowedStack) -> None:
-        """For a webhook."""
-        if stack.id in self._followers:
-            self._followers[stack.id][0].wake(_GATHER)
+        """Poll the stack's repository shortly, because a webhook has reported a push."""
+        if stack.id in self._syncers:
+            self._syncers[stack.id].poll_within(_WEBHOOK_DELAY)
+            self.enqueue(stack.id)
 
     def looked_at(self, stack: FollowedStack) -> float:
-        """When its repository last answered (wall seconds); 0 = never."""
-        known = self._followers.get(stack.id)
-        return max(seconds(stack.status.looked_at), known[0].looked_at if known else 0.0)
+        """When the stack's repository last answered, in wall seconds; 0 if it never has."""
+        syncer = self._syncers.get(stack.id)
+        return max(seconds(stack.status.looked_at), syncer.looked_at if syncer else 0.0)
 
     def describe(self) -> Iterable[Metric]:
         """Nothing: names cannot clash here."""
@@ -69,37 +69,33 @@ class FollowedStacks(WatchLoop, Collector):
             "flota_stack_git_last_look_timestamp_seconds", "When a followed repository last answered.", labels=["stack"]
         )
         state = GaugeMetricFamily("flota_stack_git_state", "1 for a followed stack's state.", labels=["stack", "state"])
-        for stack in filter(None, map(self._store.followed_stacks.get, list(self._followers))):
+        for stack in filter(None, map(self._store.followed_stacks.get, list(self._syncers))):
             polled.add_metric([stack.name], self.looked_at(stack))
             state.add_metric([stack.name, state_of(stack.status)[0]], 1)
         yield from (polled, state)
 
-    def _begin(self) -> Iterator[None]:
-        for id in [*self._followers, *(stack.id for stack in self._store.followed_stacks)]:
-            self._tend(id)
-            yield
+    def _all_keys(self) -> list[str]:
+        return [*self._syncers, *(stack.id for stack in self._store.followed_stacks)]
 
-    def _note(self, events: Iterable[Event]) -> None:
-        for event in events:
-            if not isinstance(event.object, StackRun):
-                self._tend(event.object.id)
-            elif (stack := self._store.followed_stacks.by_name(event.object.stack)) is not None:
-                self._tend(stack.id)
+    def _keys_of(self, event: Event) -> Iterator[str]:
+        if not isinstance(event.object, StackRun):
+            if event.kind == StoreAction.KIND_REMOVE:
+                self.interrupt(event.object.id)
+            yield event.object.id
+        elif (stack := self._store.followed_stacks.by_name(event.object.stack)) is not None:
+            yield stack.id
 
-    def _tend(self, id: str) -> None:
-        stack = self._store.followed_stacks.get(id)
+    def _describe(self, key: str) -> str:
+        stack = self._store.followed_stacks.get(key)
+        return f"stack {stack.name}" if stack is not None else key
+
+    async def _reconcile(self, key: str) -> float | None:
+        stack = self._store.followed_stacks.get(key)
         if stack is None:
-            if id in self._followers:
-                self._followers.pop(id)[1].cancel()
-        elif id in self._followers:
-            self._followers[id][0].wake()
-        else:
-            first = self._clock.now() + self._operations.rng.uniform(0, min(_SPREAD, decisions.pause(stack.spec, 0)))
-            follower = StackSyncer(self._operations, self.repositories, self._watchers, id, first)
-            self._followers[id] = follower, self._group.create_task(follower.run(), name=f"follower of {stack.name}")
-
-    def _is_due(self) -> bool:
-        return False
-
-    async def _round(self) -> float:
-        return 0.0
+            self._syncers.pop(key, None)
+            return None
+        if key not in self._syncers:
+            spread = min(_MAX_SPREAD, decisions.pause(stack.spec, 0))
+            first_poll = self._clock.now() + self._operations.rng.uniform(0, spread)
+            self._syncers[key] = StackSyncer(self._operations, self.repositories, self._watchers, key, first_poll)
+        return await self._syncers[key].step(stack)

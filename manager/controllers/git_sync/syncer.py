@@ -1,4 +1,4 @@
-"""Acts for one followed stack: looks at its branch, deploys a new commit, rolls a failed one back, notices drift.
+"""Syncs one followed stack: polls its branch, deploys new commits, rolls failed ones back, and detects drift.
 
 A deploy is stored as decided before its run is accepted, so a new leader finds the run, or knows that there is none.
 """
@@ -31,58 +31,55 @@ from flota.v1.ids import new_id
 from flota.v1.stack_pb2 import DeployInput, RunOptions, StackRun, StackSpec
 
 _log = structlog.get_logger("following")
-# Seconds: without progress until a deploy has failed; between writes of the last poll's time; before a retry.
-_STALL, _STORE_POLLS, _RETRY = 900, 600.0, 2.0
-# So many passing errors in a row are shown, and lead to longer waits.
-_TIMEOUT, _MAX_RETRY = 3, 300.0
+# Seconds without progress after which a deploy has failed.
+_STALL = 900
+# Seconds between writes of the last poll's time to the store.
+_STORE_POLLS = 600.0
+# Seconds between attempts to submit a run.
+_RETRY = 2.0
+# Consecutive transient errors after which the stack's status shows the error.
+_MAX_HIDDEN_ERRORS = 3
 _PASSING = (Unavailable, OutOfSequence, DeadlineExceeded, ResourceExhausted, StoreError)
 
 
 class _Superseded(Exception):
-    """A user has changed what the stack follows, or ended that."""
+    """A user has changed or removed the stack's git source."""
 
 
 class StackSyncer:
-    """`run` it, and `wake` it when its stack or one of that's runs has changed."""
+    """The state that a leader keeps in memory for one followed stack."""
 
     def __init__(
         self, operations: Operations, repositories: Repositories, followers: lock.Followers, id: str, first: float
     ) -> None:
-        """`first` is when to look first (wall seconds)."""
+        """`first` is the time of the first poll, in wall seconds."""
         self._operations, self._store, self._clock = operations, operations.store, operations.clock
         self._repositories, self._followers, self._id = repositories, followers, id
-        self._woken = asyncio.Event()
         self._due, self._errors, self._hindered = first, 0, 0
         # When the repository last answered this leader.
         self.looked_at = 0.0
 
-    def wake(self, poll_within: float | None = None) -> None:
-        """Decide anew; and look at the repository in so many seconds at the latest."""
-        if poll_within is not None:
-            self._due = min(self._due, self._clock.now() + poll_within)
-        self._woken.set()
+    def poll_within(self, delay: float) -> None:
+        """Make the next poll due in `delay` seconds at the latest."""
+        self._due = min(self._due, self._clock.now() + delay)
 
-    async def run(self) -> None:
-        """Returns when the stack follows nothing any longer."""
-        while (stack := self._store.followed_stacks.get(self._id)) is not None:
-            self._woken.clear()
-            try:
-                await self._step(stack)
-            except _Superseded:
-                continue
-            except _PASSING as error:
-                _log.info("a followed stack has to wait", stack=stack.name, reason=str(error))
-                await self._wait_after(stack, str(error)[:1000])
+    async def step(self, stack: FollowedStack) -> float | None:
+        """Take the next step. Returns the seconds until the one after it, or None to wait for the store to change.
 
-    async def _wait_after(self, stack: FollowedStack, error: str) -> None:
-        """What does not pass, such as a silent registry of signatures, must not make it fetch every few seconds."""
-        self._hindered += 1
-        if self._hindered >= _TIMEOUT:
-            with suppress(_Superseded, *_PASSING):
-                await self._write(stack, lambda status: self._polled(status, stack.status.asked, error))
-        await asyncio.sleep(min(_RETRY * 2.0 ** min(max(self._hindered - _TIMEOUT, 0), 10), _MAX_RETRY))
+        Raises transient errors, which the caller retries with backoff.
+        """
+        try:
+            return await self._step(stack)
+        except _Superseded:
+            return 0.0
+        except _PASSING as error:
+            self._hindered, text = self._hindered + 1, str(error)[:1000]
+            if self._hindered >= _MAX_HIDDEN_ERRORS:
+                with suppress(_Superseded, *_PASSING):
+                    await self._write(stack, lambda status: self._polled(status, stack.status.asked, text))
+            raise
 
-    async def _step(self, stack: FollowedStack) -> None:
+    async def _step(self, stack: FollowedStack) -> float | None:
         run = self._store.stack_runs.get(stack.status.run.id)
         match decisions.decide(stack.status, run, self._due <= self._clock.now()):
             case Step.CHECK:
@@ -92,9 +89,8 @@ class StackSyncer:
             case Step.CONCLUDE:
                 await self._conclude(stack)
             case Step.WAIT:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(None if run is not None else self._due - self._clock.now()):
-                        await self._woken.wait()
+                return None if run is not None else self._due - self._clock.now()
+        return 0.0
 
     async def _poll(self, stack: FollowedStack) -> None:
         # A webhook that comes meanwhile makes it earlier.
@@ -110,7 +106,7 @@ class StackSyncer:
                 elif stack.status.commit:
                     await self._check_drift(stack, op)
         except _PASSING:
-            self.wake(0)
+            self.poll_within(0)
             raise
         except (GitError, OSError, FlotaError) as failure:
             error = str(failure)[:1000]

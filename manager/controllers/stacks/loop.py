@@ -1,17 +1,14 @@
 """The leader's loop for stacks: starts a runner for each unfinished run, adopts old revisions, removes leftovers."""
 
-import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
-from flota.base.background import TaskGroup
 from flota.manager.clock import seconds
 from flota.manager.controllers.stacks import history
 from flota.manager.controllers.stacks.runner import Runner
+from flota.manager.keyed_controller import KeyedController
 from flota.manager.operations import Operations
-from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, StoreError, Transaction
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
-from flota.rpc.errors import FlotaError
+from flota.manager.store import MAX_CHANGES_PER_TRANSACTION, Event, Transaction
 from flota.stacks.records import OUTCOME, REVISION, from_config
 from flota.v1 import features
 from flota.v1.ids import new_id
@@ -22,10 +19,12 @@ from flota.v1.stack_records import RECORD
 # Seconds for which a finished run, or a batch without a run, is kept. An older client gets as long to add the outcome
 # to its revision, which it can do only while that is a config.
 KEEP_SECONDS = 600.0
+# The key for adopting old revisions and removing expired records.
+_CLEANUP = "cleanup"
 
 
-class StackController(WatchLoop):
-    """`warnings` gives the warnings about a stored service."""
+class StackController(KeyedController[str]):
+    """The keys are the ids of runs. `warnings` gives the warnings about a stored service."""
 
     name = "stacks"
     kinds = ("stack_run", "stack_batch", "config", "cluster")
@@ -33,45 +32,32 @@ class StackController(WatchLoop):
     def __init__(self, operations: Operations, warnings: Callable[[Service], list[str]]) -> None:
         super().__init__(operations.store, operations.clock)
         self._operations, self._warnings = operations, warnings
-        self._runners: dict[str, asyncio.Task[None]] = {}
-        self._changed = True
         self._next_expiry: float | None = None
 
-    async def run(self) -> None:
-        """Runs until cancelled."""
-        async with TaskGroup() as self._group:
-            await super().run()
+    def _all_keys(self) -> list[str]:
+        return [*(run.id for run in self._store.stack_runs if not run.finished), _CLEANUP]
 
-    def _begin(self) -> Iterator[None]:
-        self._changed = True
-        yield
+    def _keys_of(self, event: Event) -> Iterator[str]:
+        if isinstance(event.object, StackRun) and not event.object.finished:
+            yield event.object.id
+        if _matters(event):
+            yield _CLEANUP
 
-    def _note(self, events: Iterable[Event]) -> None:
-        self._changed = self._changed or any(map(_matters, events))
+    def _describe(self, key: str) -> str:
+        run = self._store.stack_runs.get(key)
+        return f"stack {run.stack}" if run is not None else key
 
-    def _is_due(self) -> bool:
-        return self._changed or (self._next_expiry is not None and self._next_expiry <= self._clock.now())
-
-    def _wake_at(self) -> float | None:
-        return self._next_expiry
-
-    async def _round(self) -> float:
-        self._changed, self._next_expiry = False, None
-        self._runners = {id: task for id, task in self._runners.items() if not task.done()}
-        for run in self._store.stack_runs:
-            if not run.finished and run.id not in self._runners:
-                runner = Runner(self._operations, self._warnings, run.id)
-                self._runners[run.id] = self._group.create_task(runner.run(), name=f"stack {run.stack}")
-        try:
-            await self._adopt()
-            await self._remove_expired()
-        except (StoreError, FlotaError):
-            self._changed = True
-            return RETRY_DELAY
-        return 0.0
+    async def _reconcile(self, key: str) -> float | None:
+        if key != _CLEANUP:
+            await Runner(self._operations, self._warnings, key).run()
+            return None
+        self._next_expiry = None
+        await self._adopt()
+        await self._remove_expired()
+        return None if self._next_expiry is None else self._next_expiry - self._clock.now()
 
     def _has_expired(self, thing: Config | StackRun | StackBatch) -> bool:
-        """If it has not, the loop wakes up when it does."""
+        """If `thing` has not expired yet, the next cleanup is scheduled for that time."""
         at = seconds(thing.meta.updated_at) + KEEP_SECONDS
         if at > self._clock.now():
             self._next_expiry = min(at, self._next_expiry or at)

@@ -92,7 +92,7 @@ class Runner:
             case StackChange.ACTION_REMOVE_HISTORY:
                 await self._commit(run, lambda tx, op, run: history.drop_oldest(tx, run.stack, keep=0))
             case _:
-                following = takewhile(_is_scheduled_time, batch.changes[run.position + 1 : run.position + self._limit])
+                following = takewhile(_is_immediate, batch.changes[run.position + 1 : run.position + self._limit])
                 await self._write(run, [change, *following])
 
     async def _commit(self, seen: StackRun, step: Step, advance: int = 1) -> None:
@@ -283,7 +283,7 @@ def _nothing(tx: Transaction, op: Operation, run: StackRun) -> None:
     pass
 
 
-def _is_scheduled_time(change: StackChange) -> bool:
+def _is_immediate(change: StackChange) -> bool:
     return change.action in (*changes.WRITES, StackChange.ACTION_WARN)
 
 

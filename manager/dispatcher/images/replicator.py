@@ -51,7 +51,7 @@ class _Wanted:
 class ImageReplicator:
     """A loop of the leader. `holders` is None until the dispatcher leads."""
 
-    name = "image keeper"
+    name = "image replicator"
 
     def __init__(self, store: Store, holders: Callable[[], ImageHolders | None], keep: Keep) -> None:
         self._store = store

@@ -4,50 +4,81 @@ A status says what is due, so a new leader makes up for a backup that was missed
 """
 
 import asyncio
-from collections import Counter
-from contextlib import suppress
+from collections.abc import Mapping
+from weakref import WeakValueDictionary
 
-from flota.base.background import TaskGroup
 from flota.manager.clock import seconds
-from flota.manager.store import StoreError, Transaction, WatchClosed
+from flota.manager.keyed_controller import KeyedController
+from flota.manager.store import Event, Transaction
 from flota.manager.volumes.backups import statuses
 from flota.manager.volumes.backups.jobs import BackupJobs
 from flota.manager.volumes.backups.series import Series, planned
-from flota.rpc.errors import FlotaError
 from flota.v1.backups_pb2 import BackupStatus
 
-# Seconds between rounds: at least, and at most. Tasks and nodes change too often to be watched.
-_PAUSE, _PERIOD = 0.5, 5.0
+# Seconds between checks of the plans. Tasks and nodes change too often to be watched.
+_POLL_INTERVAL = 5.0
 _MAX_JOBS_PER_NODE = 2
 _BATCH_SIZE = 100
+# The key that updates the statuses and enqueues the backups that are due.
+_PLANNING = "planning"
 
 
-class BackupLoop:
-    """Runs while this manager leads."""
+class BackupLoop(KeyedController[str]):
+    """The keys are the ids of backup series."""
 
     name = "backups"
+    kinds = ("backup_target", "backup_status")
+    batch_delay = 0.5
+    retry_delays = 0.5, _POLL_INTERVAL
 
     def __init__(self, jobs: BackupJobs) -> None:
-        self._jobs, self._store, self._clock = jobs, jobs.store, jobs.clock
-        # The node of each series whose job runs.
-        self._started: dict[str, str] = {}
+        super().__init__(jobs.store, jobs.clock)
+        self._jobs = jobs
+        self._series: Mapping[str, Series] = {}
+        # A node's semaphore exists only while a job holds it or waits for it.
+        self._node_slots = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def run(self) -> None:
-        """Runs until cancelled."""
-        async with TaskGroup() as group:
-            while True:
-                with (
-                    suppress(WatchClosed, TimeoutError),
-                    self._store.watch("backup_target", "backup_status") as changes,
-                ):
-                    wait = None
-                    if len(self._store.backup_targets) or len(self._store.backup_statuses):
-                        with suppress(StoreError, FlotaError):
-                            await self._store.update(self._write_statuses)
-                        wait = self._start_due(group)
-                    async with asyncio.timeout(wait):
-                        await changes.next()
-                await asyncio.sleep(_PAUSE)
+    def _all_keys(self) -> list[str]:
+        return [_PLANNING]
+
+    def _keys_of(self, event: Event) -> list[str]:
+        return [_PLANNING]
+
+    def _describe(self, key: str) -> str:
+        series = self._series.get(key)
+        return f"backup of {series.volume or 'the swarm'}" if series is not None else key
+
+    async def _reconcile(self, key: str) -> float | None:
+        if key == _PLANNING:
+            return await self._plan()
+        if (series := self._series.get(key)) is None or not self._is_due(key):
+            return None
+        async with self._node_slots.setdefault(series.node_id, asyncio.Semaphore(_MAX_JOBS_PER_NODE)):
+            # The plan may have changed, or the volume may have moved, during the wait for a slot.
+            current = planned(self._store).get(key)
+            if current is not None and current.node_id == series.node_id and self._is_due(key):
+                await self._jobs.back_up(current, scheduled=True)
+        return None
+
+    async def _plan(self) -> float | None:
+        if not (len(self._store.backup_targets) or len(self._store.backup_statuses)):
+            return None
+        await self._store.update(self._write_statuses)
+        self._series = planned(self._store)
+        now = self._clock.now()
+        next_check = now + _POLL_INTERVAL
+        for status in sorted(self._store.backup_statuses, key=lambda one: seconds(one.due_at)):
+            at = statuses.next_attempt(status)
+            if at is not None and at > now:
+                next_check = min(next_check, at)
+            elif at is not None:
+                self.enqueue(status.id)
+        return next_check - now
+
+    def _is_due(self, id: str) -> bool:
+        status = self._store.backup_statuses.get(id)
+        at = statuses.next_attempt(status) if status is not None else None
+        return at is not None and at <= self._clock.now() and not self._jobs.is_running(id)
 
     def _write_statuses(self, tx: Transaction) -> None:
         now, wanted = self._clock.now(), planned(tx)
@@ -65,30 +96,6 @@ class BackupLoop:
                 continue
             if status != stored:
                 (tx.create if stored is None else tx.update)(status)
-
-    def _start_due(self, group: TaskGroup) -> float:
-        """Returns the seconds until the next round."""
-        now, wanted = self._clock.now(), planned(self._store)
-        busy, times = Counter(self._started.values()), [now + _PERIOD]
-        for status in sorted(self._store.backup_statuses, key=lambda one: seconds(one.due_at)):
-            series, at = wanted.get(status.id), statuses.next_attempt(status)
-            if series is None or at is None or status.id in self._started or self._jobs.is_running(status.id):
-                continue
-            if at > now:
-                times.append(at)
-            elif busy[series.node_id] < _MAX_JOBS_PER_NODE:
-                busy[series.node_id] += 1
-                self._started[status.id] = series.node_id
-                group.create_task(self._job(series), name=f"backup of {series.volume or 'the swarm'}")
-        return min(times) - now
-
-    async def _job(self, series: Series) -> None:
-        try:
-            # The status has the error; if it could not be written, the backup is still due.
-            with suppress(StoreError, FlotaError):
-                await self._jobs.back_up(series, scheduled=True)
-        finally:
-            del self._started[series.id]
 
 
 def _still_matters(status: BackupStatus, tx: Transaction) -> bool:

@@ -2,6 +2,7 @@
 
 import copy
 
+from flota.base.backoff import doubled
 from flota.manager.clock import seconds, timestamp
 from flota.manager.volumes.backups.series import Series
 from flota.specs.cron import parse_cron
@@ -66,7 +67,7 @@ def next_attempt(status: BackupStatus) -> float | None:
     due, failed = seconds(status.due_at), seconds(status.failed_at)
     if not status.error or failed < due:
         return due
-    retry = failed + min(_FIRST_RETRY * 2.0 ** min(status.failures - 1, 10), _MAX_RETRY)
+    retry = failed + doubled(_FIRST_RETRY, _MAX_RETRY, status.failures - 1)
     return min(retry, _next(status, failed) or retry)
 
 

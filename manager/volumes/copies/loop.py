@@ -1,45 +1,64 @@
-"""The leader's loop for copies: runs rounds, says which are behind, promotes, and sets former homes aside."""
+"""The controller for copies of volumes: replicates them, reports lag, fails over, and retires former homes."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Hashable
+from enum import Enum
 from functools import partial
 
 import structlog
 
-from flota.base.background import cancel
 from flota.manager.clock import Clock
-from flota.manager.store import Store, StoreError, WatchClosed
+from flota.manager.keyed_controller import KeyedController
+from flota.manager.store import Event, Store
 from flota.manager.store.schema import ANY_COPIED
 from flota.manager.volumes.copies import plan, promotion
 from flota.manager.volumes.copies.nodes import CopyNodes
 from flota.manager.volumes.copies.rounds import Rounds
 from flota.rpc.errors import FlotaError
 from flota.specs.volumes.copies import lease_of
-from flota.v1.objects_pb2 import VolumeCopy, VolumeHome
+from flota.v1.objects_pb2 import VolumeHome
 
 _log = structlog.get_logger("copies")
-# Seconds between polls while any volume has copies, and before a call that failed is made again.
-_POLL_INTERVAL, _RETRY = 0.5, 2.0
+# Seconds between polls while any volume has copies.
+_POLL_INTERVAL = 0.5
 
 
-class Copies:
-    """A loop of the leader."""
+class _Job(Enum):
+    # Enqueue the other jobs. Has no subject.
+    POLL = "polling"
+    # The subject is the key of a group of volumes.
+    REPLICATE = "replication"
+    FAIL_OVER = "failover"
+    # The subject is the id of a home.
+    TIDY = "cleanup"
+    # The subject is the id of a home and the epoch of one of its former homes.
+    RETIRE = "retiring a former home"
+
+
+_Key = tuple[_Job, Hashable]
+_POLL: _Key = _Job.POLL, None
+
+
+class Copies(KeyedController[_Key]):
+    """Each call to a node has its own key, so a node that does not answer delays no other volume."""
 
     name = "copies"
+    kinds = ("service", "volume_home")
+    batch_delay = _POLL_INTERVAL
+    retry_delays = _POLL_INTERVAL, 2.0
 
     def __init__(self, store: Store, clock: Clock, nodes: CopyNodes) -> None:
-        self._store = store
-        self._clock = clock
+        super().__init__(store, clock)
         self._nodes = nodes
+        # The groups that the last poll found, and the ids of their homes.
+        self._groups: dict[Hashable, plan.Group] = {}
+        self._copied: set[str] = set()
         self._rounds: dict[Hashable, Rounds] = {}
         # Since when this leader has seen a group's home lost, and why its copy is not promoted.
         self._lost_since: dict[Hashable, float] = {}
         self._refusals: dict[Hashable, str] = {}
-        # Calls of nodes, which must not hold up the other volumes.
-        self._calls: dict[Hashable, asyncio.Task[None]] = {}
         self._promoting = asyncio.Lock()
-        # Ids of the homes whose copy is being adopted: a round would take that back.
+        # Ids of the homes whose copy is being promoted. Replicating to that copy would undo the promotion.
         self._promoted: set[str] = set()
 
     def groups(self) -> list[plan.Group]:
@@ -49,62 +68,86 @@ class Copies:
     async def run(self) -> None:
         """Runs until cancelled."""
         try:
-            while True:
-                try:
-                    await self._poll()
-                except (FlotaError, StoreError) as error:
-                    _log.info("cannot commit", reason=str(error))
-                await asyncio.sleep(_POLL_INTERVAL)
-                await self._until_any()
+            await super().run()
         finally:
-            rounds, self._rounds, self._lost_since = self._rounds, {}, {}
-            calls, self._calls = self._calls, {}
-            await asyncio.gather(cancel(*calls.values()), *(one.stop() for one in rounds.values()))
+            rounds, self._rounds, self._groups, self._lost_since, self._refusals = self._rounds, {}, {}, {}, {}
+            await asyncio.gather(*(one.stop() for one in rounds.values()))
 
-    def _homes(self) -> list[VolumeHome]:
-        return self._store.volume_homes.by("copied", ANY_COPIED)
+    def _all_keys(self) -> list[_Key]:
+        return [_POLL]
 
-    async def _until_any(self) -> None:
-        with suppress(WatchClosed), self._store.watch("service", "volume_home") as changes:
-            while not (self._rounds or self._homes() or self._store.services.by("copied", ANY_COPIED)):
-                await changes.next()
+    def _keys_of(self, event: Event) -> list[_Key]:
+        return [_POLL]
 
-    async def _poll(self) -> None:
-        groups = {group.key: group for group in self.groups()}
-        for key in [key for key in self._rounds if key not in groups]:
-            await self._rounds.pop(key).stop()
-            self._lost_since.pop(key, None)
-            self._refusals.pop(key, None)
-        for key in [key for key, call in self._calls.items() if call.done()]:
-            self._calls.pop(key).result()
-        for group in groups.values():
-            await self._examine(group)
-        await self._tidy(home.id for group in groups.values() for home in group.homes)
+    def _describe(self, key: _Key) -> str:
+        job, subject = key
+        group = self._groups.get(subject)
+        return f"{job.value} of volume {group.homes[0].name}" if group else f"{job.value} {subject or ''}".strip()
 
-    async def _examine(self, group: plan.Group) -> None:
+    async def _reconcile(self, key: _Key) -> float | None:
+        match key:
+            case _Job.POLL, _:
+                return self._poll()
+            case _Job.REPLICATE, group_key if group_key in self._groups:
+                await self._replicate(self._groups[group_key])
+            case _Job.REPLICATE, group_key if group_key in self._rounds:
+                self._lost_since.pop(group_key, None)
+                self._refusals.pop(group_key, None)
+                await self._rounds[group_key].stop()
+                del self._rounds[group_key]
+            case _Job.FAIL_OVER, group_key if group_key in self._groups:
+                await self._fail_over(self._groups[group_key])
+            case _Job.TIDY, str(home_id) if self._needs_tidying(home_id):
+                await self._store.update(partial(plan.tidy, home_id=home_id))
+            case _Job.RETIRE, (str(home_id), int(epoch)):
+                await self._retire(home_id, epoch)
+        return None
+
+    def _poll(self) -> float | None:
+        self._groups = {group.key: group for group in self.groups()}
+        for group_key in self._rounds | self._groups:
+            self.enqueue((_Job.REPLICATE, group_key))
+        self._copied = {home.id for group in self._groups.values() for home in group.homes}
+        homes = self._store.volume_homes.by("copied", ANY_COPIED)
+        for home in homes:
+            if self._needs_tidying(home.id):
+                self.enqueue((_Job.TIDY, home.id))
+            for former in home.former_homes:
+                self.enqueue((_Job.RETIRE, (home.id, former.epoch)))
+        return _POLL_INTERVAL if self._groups or homes or self._store.services.by("copied", ANY_COPIED) else None
+
+    async def _replicate(self, group: plan.Group) -> None:
         now = self._clock.now()
         if (rounds := self._rounds.get(group.key)) is None:
+            # After a move or a promotion, replication from the previous home must have stopped first.
+            ids = {home.id for home in group.homes}
+            if any(home.id in ids for other in self._rounds.values() for home in other.group.homes):
+                return
             rounds = self._rounds[group.key] = Rounds(self._store, self._clock, self._nodes, group)
         holders = plan.copy_holders(group, self._store, now, rounds.failing)
         await rounds.follow(group, holders if self._promoted.isdisjoint(home.id for home in group.homes) else [])
-        self._fail_over(group, now)
+        if self._is_failover_due(group):
+            self.enqueue((_Job.FAIL_OVER, group.key))
         text = plan.problem(group, self._store, holders, rounds.fault, rounds.since, now)
         if refusal := self._refusals.get(group.key):
             text = f"its home is lost, and no copy is promoted: {refusal}"
         if any(home.copy_trouble != text for home in group.homes):
             await self._store.update(partial(plan.set_problem, group=group, text=text))
 
-    def _fail_over(self, group: plan.Group, now: float) -> None:
-        """The home has the time of a lease to return, also when no task was running: a promotion loses writes."""
+    def _is_failover_due(self, group: plan.Group) -> bool:
+        """A lost home gets the time of a lease to return, even if no task was running: a promotion loses writes."""
         if not promotion.is_lost(group.homes, self._store):
             self._lost_since.pop(group.key, None)
             self._refusals.pop(group.key, None)
-            return
+            return False
+        now = self._clock.now()
         is_due = now >= self._lost_since.setdefault(group.key, now) + lease_of([group.mount])
-        if is_due and promotion.is_awaited(group, self._store, now):
-            self._call(group.key, partial(self._promote_unattended, group))
+        return is_due and promotion.is_awaited(group, self._store, now)
 
-    async def _promote_unattended(self, group: plan.Group) -> None:
+    async def _fail_over(self, group: plan.Group) -> None:
+        # A retry comes later than the poll that enqueued this job.
+        if not self._is_failover_due(group):
+            return
         try:
             await self.promote(lambda: promotion.choose_unattended(group, self._store, self._clock.now()), True)
         except FlotaError as error:
@@ -127,28 +170,19 @@ class Copies:
         _log.warning("a copy was promoted", volume=chosen.homes[0].name, node=chosen.copy.hostname)
         return chosen
 
-    async def _tidy(self, copied_ids: Iterable[str]) -> None:
-        copied = set(copied_ids)
-        for home in self._homes():
-            if home.id not in copied and (home.copy_trouble or plan.is_copied_no_longer(home, self._store)):
-                await self._store.update(partial(plan.tidy, home_id=home.id))
-            for former in home.former_homes:
-                node = self._store.nodes.get(former.node_id)
-                if node is None or plan.is_ready(node):
-                    self._call((home.id, former.epoch), partial(self._set_aside, home, former))
+    def _needs_tidying(self, home_id: str) -> bool:
+        home = self._store.volume_homes.get(home_id)
+        if home is None or home_id in self._copied:
+            return False
+        return bool(home.copy_trouble) or plan.is_copied_no_longer(home, self._store)
 
-    async def _set_aside(self, home: VolumeHome, former: VolumeCopy) -> None:
-        if self._store.nodes.get(former.node_id) is not None and former.node_id != home.node_id:
-            await self._nodes.set_aside(home, former)
-        await self._store.update(partial(promotion.forget_former, home_id=home.id, former=former))
-
-    def _call(self, key: Hashable, work: Callable[[], Awaitable[None]]) -> None:
-        async def attempt() -> None:
-            try:
-                await work()
-            except (FlotaError, StoreError) as error:
-                _log.debug("trying again later", reason=str(error))
-                await asyncio.sleep(_RETRY)
-
-        if key not in self._calls:
-            self._calls[key] = asyncio.create_task(attempt())
+    async def _retire(self, home_id: str, epoch: int) -> None:
+        """Have a former home's node rename its outdated directory, once that node is ready or removed."""
+        home = self._store.volume_homes.get(home_id) or VolumeHome()
+        for former in (one for one in home.former_homes if one.epoch == epoch):
+            node = self._store.nodes.get(former.node_id)
+            if node is not None and not plan.is_ready(node):
+                continue
+            if node is not None and former.node_id != home.node_id:
+                await self._nodes.set_aside(home, former)
+            await self._store.update(partial(promotion.forget_former, home_id=home.id, former=former))

@@ -8,6 +8,7 @@ from functools import partial
 import structlog
 
 from flota.base.background import cancel
+from flota.base.backoff import doubled
 from flota.manager.clock import Clock, seconds
 from flota.manager.store import Store, StoreError
 from flota.manager.volumes.copies import plan
@@ -34,7 +35,7 @@ class Rounds:
         self._store = store
         self._clock = clock
         self._nodes = nodes
-        self._group = group
+        self.group = group
         self._holders: list[Node] = []
         self._targets: dict[str, Node] = {}
         self._running: asyncio.Task[None] | None = None
@@ -48,16 +49,17 @@ class Rounds:
         return {id for id, until in self._avoided_until.items() if self._clock.now() < until}
 
     async def follow(self, group: plan.Group, holders: list[Node]) -> None:
-        """Copy to those of `holders` that answer. Raises what a defect has ended the rounds with."""
+        """Copy to those of `holders` that answer. Raises the exception that ended the previous rounds, if any."""
         if self._running is not None and self._running.done():
-            self._running.result()
+            ended, self._running = self._running, None
+            ended.result()
         is_possible = not plan.why_no_round(group, self._store) and not any(map(plan.is_handed_over, group.homes))
         ready = [node for node in holders if plan.is_ready(node) and not plan.is_retiring(node, group)]
         targets = {node.id: node for node in ready if is_possible}
         rate = cluster.spec.volume_move_rate if (cluster := self._store.cluster) is not None else 0
-        if targets.keys() != self._targets.keys() or group.mount != self._group.mount or rate != self._rate:
+        if targets.keys() != self._targets.keys() or group.mount != self.group.mount or rate != self._rate:
             await self.stop()
-        self._group, self._holders, self._targets, self._rate = group, holders, targets, rate
+        self.group, self._holders, self._targets, self._rate = group, holders, targets, rate
         if targets and self._running is None:
             self._running = asyncio.create_task(self._run(), name=f"copies of {group.homes[0].name}")
 
@@ -67,23 +69,23 @@ class Rounds:
         await cancel(running)
 
     async def _run(self) -> None:
-        wait = _RETRY
+        failures = 0
         while True:
             await asyncio.sleep(self._until_due())
             try:
                 async with AsyncExitStack() as stack:
                     link = await self._nodes.link(self._stored().homes, list(self._targets), stack)
                     while await self._round(link):
-                        wait = _RETRY
+                        failures = 0
             except (FlotaError, StoreError) as error:
                 self.fault = str(error)
-            _log.warning("a round of copying failed", volume=self._group.homes[0].name, reason=self.fault)
-            await asyncio.sleep(wait)
-            wait = min(wait * 2, every(self._group.mount))
+            _log.warning("a round of copying failed", volume=self.group.homes[0].name, reason=self.fault)
+            await asyncio.sleep(doubled(_RETRY, max(_RETRY, every(self.group.mount)), failures))
+            failures += 1
 
     def _stored(self) -> plan.Group:
         """The group with the copies that are recorded now."""
-        group = self._group
+        group = self.group
         now = [self._store.volume_homes.get(home.id) for home in group.homes]
         homes = (new if new and new.epoch == old.epoch else old for old, new in zip(group.homes, now, strict=True))
         return plan.Group(group.service, group.slot, group.mount, tuple(homes))
@@ -91,7 +93,7 @@ class Rounds:
     def _until_due(self) -> float:
         """After a change of the leader the period goes on. A node without a copy gets one at once."""
         taken = {copy.node_id: seconds(copy.taken_at) for copy in plan.common_copies(self._stored().homes)}
-        period, failed = every(self._group.mount), +self._failures
+        period, failed = every(self.group.mount), +self._failures
         # A node that fails does not make the writer pause more often than was asked for.
         oldest = min([taken.get(id, 0.0) for id in self._targets if id not in failed or id in taken], default=0.0)
         last = max(taken.values(), default=0.0) if failed else oldest

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from flota.base.backoff import doubled
 from flota.manager.availability import availability
 from flota.manager.clock import seconds
 from flota.manager.orchestrator.restart import STOP_TIMEOUT
@@ -142,7 +143,7 @@ def cause_of(group: Group, tables: ReadTables) -> "VolumeMove.Cause.ValueType | 
 def retry_at(group: Group) -> float:
     """From when on managers may begin to move the group (wall seconds)."""
     failed = [home.move for home in group.homes if home.move.phase == VolumeMove.PHASE_FAILED]
-    waits = (min(_FIRST_RETRY * 2 ** min(max(one.failures - 1, 0), 16), _MAX_RETRY) for one in failed)
+    waits = (doubled(_FIRST_RETRY, _MAX_RETRY, max(one.failures - 1, 0)) for one in failed)
     return max((seconds(one.since) + wait for one, wait in zip(failed, waits, strict=True)), default=0.0)
 
 

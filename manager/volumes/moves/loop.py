@@ -1,24 +1,23 @@
-"""The leader's loop over moves: begins those that drains and constraints need, and has a runner for each one."""
+"""The controller for moves of volumes: starts those that drains and constraints require, and runs each move."""
 
 import asyncio
 from collections.abc import Iterable, Iterator
 from functools import partial
 from random import Random, SystemRandom
+from typing import Literal, NamedTuple
 
-import structlog
-
-from flota.base.background import TaskGroup
 from flota.manager.clock import Clock
+from flota.manager.keyed_controller import KeyedController
 from flota.manager.orchestrator.tasks import is_news_for_tasks
 from flota.manager.scheduler.node_snapshot import snapshot_of
-from flota.manager.store import Event, Store, StoreError, Transaction
+from flota.manager.store import Event, Store, Transaction
 from flota.manager.volumes import homes
 from flota.manager.volumes.moves import targets, writes
 from flota.manager.volumes.moves.decide import cause_of, has_turn, retry_at
 from flota.manager.volumes.moves.groups import Group, group_of, groups_on, is_wanted
 from flota.manager.volumes.moves.nodes import TransferNodes
 from flota.manager.volumes.moves.runner import Runner
-from flota.manager.watch_loop import RETRY_DELAY, WatchLoop
+from flota.manager.watch_loop import RETRY_DELAY
 from flota.rpc.errors import FailedPrecondition, FlotaError
 from flota.specs.constraints import node_fits
 from flota.v1.ids import new_id
@@ -27,7 +26,6 @@ from flota.v1.store_pb2 import StoreAction
 from flota.v1.types_pb2 import NodeAvailability
 from flota.v1.volume_transfers_pb2 import MeasureVolumesResponse
 
-_log = structlog.get_logger("moves")
 # Nodes that are asked for room, and that an error names.
 _MAX_ASKED, _MAX_NAMED = 5, 3
 # Seconds between checks of a node whose volumes have to move, and do not; and for a node to measure them.
@@ -42,32 +40,36 @@ class Refused(FailedPrecondition):
         self.target_id = target_id
 
 
-class Moves(WatchLoop):
-    """A loop of the leader."""
+class _Key(NamedTuple):
+    """A move to run, or a node whose volumes may have to move."""
+
+    kind: Literal["move", "node"]
+    id: str
+
+
+class Moves(KeyedController[_Key]):
+    """The RPC handlers for moves also use this object, to plan a move and to show its progress."""
 
     name = "volume moves"
     kinds = ("volume_home", "task", "node")
+    retry_delays = RETRY_DELAY, _RECHECK_INTERVAL
 
     def __init__(self, store: Store, clock: Clock, nodes: TransferNodes, rng: Random | None = None) -> None:
         super().__init__(store, clock)
         self._nodes = nodes
         self._rng = rng or SystemRandom()
-        # By the id of their move; the last one of a volume stays for its figures.
+        # By the id of their move. A volume's last runner is kept for its figures.
         self.runners: dict[str, Runner] = {}
-        self._running: set[str] = set()
-        # Nodes to look at, with the time (wall seconds); and those for which a move is being planned.
-        self._due: dict[str, float] = {}
-        self._planning: set[str] = set()
-        self._new_moves = False
-        self._tasks: TaskGroup | None = None
+        self._active: list[Runner] = []
+        # Ids of the nodes with volumes that have to move. A dict keeps their order the same in every simulation run.
+        self._waiting: dict[str, None] = {}
 
     async def run(self) -> None:
         """Runs until cancelled."""
         try:
-            async with TaskGroup() as self._tasks:
-                await super().run()
+            await super().run()
         finally:
-            self.runners, self._running, self._planning = {}, set(), set()
+            self.runners, self._waiting = {}, {}
 
     async def plan(self, group: Group, only: Node | None = None) -> VolumeMove:
         """A move to the best node that can take the group, or to `only`; not stored yet. Raises Refused."""
@@ -104,103 +106,83 @@ class Moves(WatchLoop):
         except (FlotaError, TimeoutError) as error:
             return MeasureVolumesResponse(), str(error) or "it does not answer"
 
-    def _begin(self) -> Iterator[None]:
-        self._new_moves = True
+    def _all_keys(self) -> Iterator[_Key]:
+        self._wake_runners()
+        for home in self._store.volume_homes.by("moving", True):
+            yield _Key("move", home.move.id)
         for home in self._store.volume_homes:
-            self._due[home.node_id] = 0.0
-            yield
-        for runner in self.runners.values():
+            yield _Key("node", home.node_id)
+
+    def _keys_of(self, event: Event) -> Iterator[_Key]:
+        thing, old = event.object, event.old
+        node_ids: Iterable[str]
+        if isinstance(thing, Task) and thing.spec.container.mounts:
+            node_ids = self._nodes_to_leave(thing)
+        elif isinstance(thing, VolumeHome) and _is_news(event, thing):
+            yield _Key("move", thing.move.id)
+            # Other nodes may have waited for this move to end.
+            node_ids = [*self._waiting, thing.node_id]
+        elif isinstance(thing, Node):
+            has_changed = not isinstance(old, Node) or is_news_for_tasks(old, thing)
+            must_empty = _is_drained(thing) and self._store.volume_homes.by("node", thing.id)
+            node_ids = [thing.id] if has_changed and (must_empty or thing.id in self._waiting) else []
+        else:
+            return
+        self._wake_runners()
+        yield from (_Key("node", node_id) for node_id in node_ids)
+
+    def _wake_runners(self) -> None:
+        for runner in self._active:
             runner.changed()
 
-    def _note(self, events: Iterable[Event]) -> None:
-        matters = False
-        for event in events:
-            thing, old = event.object, event.old
-            if isinstance(thing, Task) and thing.spec.container.mounts:
-                matters = True
-                self._note_task(thing)
-            elif isinstance(thing, VolumeHome) and _is_news(event, thing):
-                matters = self._new_moves = True
-                # Others may have waited for their turn.
-                self._due = dict.fromkeys([*self._due, thing.node_id], 0.0)
-            elif isinstance(thing, Node):
-                matters = True
-                if not isinstance(old, Node) or is_news_for_tasks(old, thing):
-                    self._note_node(thing)
-        for id in self._running if matters else ():
-            self.runners[id].changed()
-
-    def _note_task(self, task: Task) -> None:
+    def _nodes_to_leave(self, task: Task) -> Iterator[str]:
+        """The nodes that hold volumes of `task` and cannot run it."""
         if task.evicted or (is_wanted(task) and not task.node_id):
             for home in homes.homes_of(task, self._store):
                 node = self._store.nodes.get(home.node_id)
                 fits = node is None or (node_fits(task.spec.placement.constraints, node) and not _is_drained(node))
                 if task.evicted or not fits:
-                    self._due[home.node_id] = 0.0
+                    yield home.node_id
 
-    def _note_node(self, node: Node) -> None:
-        if node.id in self._due or (_is_drained(node) and self._store.volume_homes.by("node", node.id)):
-            self._due[node.id] = 0.0
+    def _describe(self, key: _Key) -> str:
+        return f"{key.kind} {targets.name_of(key.id, self._store) if key.kind == 'node' else key.id}"
 
-    def _is_due(self) -> bool:
-        return self._new_moves or any(at <= self._clock.now() for at in self._due.values())
+    async def _reconcile(self, key: _Key) -> float | None:
+        if key.kind == "node":
+            return await self._examine(key.id)
+        moves = {home.move.id: home.move for home in self._store.volume_homes.by("moving", True)}
+        if key.id in moves:
+            runner = self.runners[key.id] = Runner(moves[key.id], self._store, self._clock, self._nodes, self._rng)
+            self._active.append(runner)
+            try:
+                await runner.run()
+            finally:
+                self._active.remove(runner)
+            kept = {home.move.id for home in self._store.volume_homes}
+            self.runners = {id: runner for id, runner in self.runners.items() if id in kept}
+        return None
 
-    def _wake_at(self) -> float | None:
-        return min(self._due.values(), default=None)
-
-    async def _round(self) -> float:
-        assert self._tasks is not None
-        if self._new_moves:
-            self._new_moves = False
-            for home in self._store.volume_homes.by("moving", True):
-                if home.move.id not in self._running:
-                    self._running.add(home.move.id)
-                    self.runners[home.move.id] = Runner(home.move, self._store, self._clock, self._nodes, self._rng)
-                    self._tasks.create_task(self._run(home.move.id), name=f"move of {home.name}")
-            return 0.0
-        node_id = min(self._due, key=self._due.__getitem__)
-        del self._due[node_id]
-        try:
-            await self._examine(node_id)
-        except (StoreError, FlotaError) as error:
-            _log.warning("cannot commit", reason=str(error))
-            self._due[node_id] = self._clock.now() + RETRY_DELAY
-        return 0.0
-
-    async def _run(self, move_id: str) -> None:
-        await self.runners[move_id].run()
-        self._running.discard(move_id)
-        kept = {home.move.id for home in self._store.volume_homes} | self._running
-        self.runners = {id: runner for id, runner in self.runners.items() if id in kept}
-
-    async def _examine(self, node_id: str) -> None:
-        assert self._tasks is not None
+    async def _examine(self, node_id: str) -> float | None:
+        """Begin the moves that the node's volumes need. Returns the seconds until the next check."""
         node, now = self._store.nodes.get(node_id), self._clock.now()
-        ready = []
+        ready, checks = [], []
         for group in groups_on(node_id, self._store) if node is not None else ():
             if cause_of(group, self._store) is None:
                 if any(home.move.cause and home.move.phase == VolumeMove.PHASE_FAILED for home in group.homes):
                     await self._store.update(partial(writes.forget, group=group))
                 continue
             at = retry_at(group)
-            self._due[node_id] = min(
-                self._due.get(node_id, now + _RECHECK_INTERVAL), at if at > now else now + _RECHECK_INTERVAL
-            )
-            if at <= now and has_turn(group, self._store):
+            checks.append(min(at, now + _RECHECK_INTERVAL) if at > now else now + _RECHECK_INTERVAL)
+            if at <= now:
                 ready.append(group)
-        if ready and node_id not in self._planning:
-            self._planning.add(node_id)
-            self._tasks.create_task(self._begin_moves(node_id, ready), name="planning moves of volumes")
-
-    async def _begin_moves(self, node_id: str, groups: list[Group]) -> None:
-        try:
-            for group in groups:
-                if has_turn(group, self._store):
-                    await self._begin_move(group)
-        except (StoreError, FlotaError) as error:
-            _log.warning("a move cannot begin", node=node_id, reason=str(error))
-        finally:
-            self._planning.discard(node_id)
+        if not checks:
+            self._waiting.pop(node_id, None)
+            return None
+        self._waiting[node_id] = None
+        for group in ready:
+            if has_turn(group, self._store):
+                await self._begin_move(group)
+        return min(checks) - self._clock.now()
 
     async def _begin_move(self, group: Group) -> None:
         last = group.homes[0].move

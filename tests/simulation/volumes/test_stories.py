@@ -5,7 +5,7 @@ import asyncio
 from prometheus_client import CollectorRegistry
 
 from flota.manager.control.event_summaries import summarize
-from flota.manager.metrics.volume_copies import CopyMetrics
+from flota.manager.metrics.store_gauges import CopyMetrics
 from flota.manager.volumes.users import writers_of_copies
 from tests.simulation.orchestration.homes import errors, machines
 from tests.simulation.volumes.stories import deploy, home, promote, with_volume
@@ -18,7 +18,7 @@ async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(
     metrics = CopyMetrics(world.store, registry)
 
     async def is_behind():
-        metrics.poll()
+        await metrics.poll()()
         found = await support.found(world.store, world.clock.now(), "volume-copies-behind")
         assert registry.get_sample_value("flota_volume_copies_behind", {"volume": "data"}) == bool(found)
         return bool(found)

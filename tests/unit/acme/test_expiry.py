@@ -4,7 +4,7 @@ import time
 
 from prometheus_client import CollectorRegistry
 
-from flota.manager.metrics.certificates import CertificateMetrics
+from flota.manager.metrics.store_gauges import CertificateMetrics
 from flota.manager.store import LocalProposer, Store
 from flota.v1.front_door import CERTIFICATE, PURPOSE
 from flota.v1.objects_pb2 import Secret, Service

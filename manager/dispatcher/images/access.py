@@ -1,0 +1,50 @@
+"""Answers which nodes have an image, and whether a node may fetch it from them. No I/O."""
+
+from random import Random
+
+from flota.manager.dispatcher.images.holders import ImageHolders
+from flota.manager.dispatcher.images.rights import needed_by
+from flota.manager.store import Store
+from flota.v1.image_references import ImageReference
+from flota.v1.types_pb2 import NodeRole, NodeState
+
+
+class ImageAccess:
+    """The image distribution state of one term of leadership."""
+
+    def __init__(self, store: Store, rng: Random) -> None:
+        self._store = store
+        self.holders = ImageHolders(rng, self._address, self._architecture)
+
+    def runs(self, node_id: str, reference: str) -> bool:
+        """Whether a task of the node needs the image. `reference` is a digest, or a full name with its tag."""
+        return reference in self._references(node_id)
+
+    def may_have(self, node_id: str, image_id: str) -> bool:
+        """Whether the node may fetch the image from another node."""
+        node = self._store.nodes.get(node_id)
+        return node is not None and (
+            node.role == NodeRole.NODE_ROLE_MANAGER
+            or any(self.holders.means(reference, image_id) for reference in self._references(node_id))
+        )
+
+    def needed(self, node_id: str, reference: str) -> ImageReference | None:
+        """The image with that full name, if the node is in the cluster and its tasks need the image."""
+        names = needed_by(node_id, self._store) if self._store.nodes.get(node_id) is not None else ()
+        return next((name for name in names if str(name) == reference), None)
+
+    def _references(self, node_id: str) -> set[str]:
+        """The images that a node needs, each by its digest if it has one, and otherwise by name and tag."""
+        kept = {self.holders.keeping[node_id]} if node_id in self.holders.keeping else set()
+        return kept | {name.digest or str(name) for name in needed_by(node_id, self._store)}
+
+    def _address(self, node_id: str) -> str:
+        """The address at which other nodes reach the node; empty unless it is ready."""
+        node = self._store.nodes.get(node_id)
+        if node is None or node.status.state != NodeState.NODE_STATE_READY:
+            return ""
+        return node.description.data_path_address or node.status.address
+
+    def _architecture(self, node_id: str) -> str:
+        node = self._store.nodes.get(node_id)
+        return node.description.platform.architecture if node is not None else ""

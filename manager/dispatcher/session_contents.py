@@ -1,0 +1,79 @@
+"""Builds the messages of a worker's session stream: its node, the managers, and the swarm settings that it needs."""
+
+from collections.abc import Callable
+
+from flota.manager.dispatcher.networks.local_subnets import OfferedSubnets
+from flota.manager.store import Store
+from flota.v1.dispatcher_pb2 import SessionMessage
+from flota.v1.objects_pb2 import Cluster, FloatingAddress, Node
+from flota.v1.specs_pb2 import ClusterSpec
+from flota.v1.types_pb2 import Peer
+
+
+class SessionContents:
+    """`managers` and `root_ca` return the current values; `refresh` reads them."""
+
+    def __init__(self, store: Store, managers: Callable[[], list[Peer]], root_ca: Callable[[], bytes]) -> None:
+        self._store = store
+        self._read_managers, self._read_root_ca = managers, root_ca
+        self.managers, self._root_ca = managers(), root_ca()
+        self.subnets = OfferedSubnets(store)
+
+    def refresh(self) -> bool:
+        """Read the managers and the root certificate again. Returns whether either has changed."""
+        previous = self.managers, self._root_ca
+        self.managers, self._root_ca = self._read_managers(), self._read_root_ca()
+        return previous != (self.managers, self._root_ca)
+
+    def message(self, session_id: str, node: Node) -> SessionMessage:
+        cluster = self._cluster()
+        return SessionMessage(
+            session_id=session_id,
+            node=node,
+            managers=self.managers,
+            root_ca=self._root_ca,
+            takes_reports=True,
+            floating_addresses=_floating_addresses(cluster, node),
+            succeeds_to_floating_addresses=node.id in cluster.floating_address_successors,
+            registry_mirrors=cluster.spec.registry_mirrors,
+            insecure_registries=cluster.spec.insecure_registries,
+            local_subnets=self.subnets.current,
+        )
+
+    def is_outdated(self, sent: SessionMessage, node: Node) -> bool:
+        """Whether something that the worker uses has changed since `sent`. It does not use its node's status."""
+        known, cluster = sent.node, self._cluster()
+        return (
+            known.spec != node.spec
+            or known.role != node.role
+            or known.certificate != node.certificate
+            # A worker uses a new tunnel key only after the managers have stored it.
+            or known.description.tunnel_keys != node.description.tunnel_keys
+            or list(sent.managers) != self.managers
+            or sent.root_ca != self._root_ca
+            or list(sent.floating_addresses) != _floating_addresses(cluster, node)
+            or sent.succeeds_to_floating_addresses != (node.id in cluster.floating_address_successors)
+            or _registries(sent) != _registries(cluster.spec)
+            or self.subnets.current not in (None, sent.local_subnets)
+        )
+
+    def _cluster(self) -> Cluster:
+        return self._store.cluster if self._store.cluster is not None else Cluster()
+
+
+def affects_sessions(old: Cluster, new: Cluster) -> bool:
+    """Whether a change of the cluster object changes any session message."""
+    return (
+        old.floating_addresses != new.floating_addresses
+        or old.floating_address_successors != new.floating_address_successors
+        or _registries(old.spec) != _registries(new.spec)
+    )
+
+
+def _floating_addresses(cluster: Cluster, node: Node) -> list[FloatingAddress]:
+    """The floating addresses that the node may hold."""
+    return [one for one in cluster.floating_addresses if one.node_id == node.id]
+
+
+def _registries(settings: ClusterSpec | SessionMessage) -> tuple[list[str], list[str]]:
+    return list(settings.registry_mirrors), list(settings.insecure_registries)

@@ -1,0 +1,40 @@
+"""Injects exceptions into the leader loops of a lab's managers (injection/sitecustomize.py)."""
+
+import os
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+from flota.lab import Lab
+from tests.cluster.labs import HEARTBEAT, lab_name
+from tests.cluster.waiting import wait_until
+
+
+class LoopFaults:
+    def __init__(self, folder):
+        self._folder = folder
+
+    def loops(self, node):
+        """The names of the loops that have run on the node."""
+        return sorted(file.stem for file in (self._folder / node).glob("*.runs"))
+
+    def begin(self, node, loop):
+        """Make the loop raise after every start. Returns when it has raised once."""
+        (self._folder / node / f"{loop}.fail").touch()
+        wait_until((self._folder / node / f"{loop}.raised").exists, f"the loop {loop} raises")
+
+    def end(self, node, loop):
+        for state in ("runs", "fail", "raised"):
+            (self._folder / node / f"{loop}.{state}").unlink(missing_ok=True)
+
+
+@contextmanager
+def lab_with_faults(managers, workers):
+    # Every node of a lab sees /var/tmp.
+    with TemporaryDirectory(dir="/var/tmp") as folder:
+        variables = {"FLOTA_TEST_FAULTS": folder, "PYTHONPATH": str(Path(__file__).with_name("injection"))}
+        with patch.dict(os.environ, variables):
+            lab = Lab.up(lab_name(), managers, workers, heartbeat=HEARTBEAT)
+        with lab:
+            yield lab, LoopFaults(Path(folder))
