@@ -106,7 +106,10 @@ def loop_groups(operations: Operations, parts: ManagerParts | None) -> list[Loop
     raft, dispatcher, node_calls = parts.raft, parts.dispatcher, parts.node_calls
     return [
         *groups,
-        *map(_reused, (node_calls, parts.control, parts.problems, *parts.servicers)),
+        _reused(node_calls),
+        _reused(parts.control),
+        _reused(parts.problems),
+        *map(_reused, parts.servicers),
         _alone(lambda: ImageReplicator(store, dispatcher.image_holders, partial(keep_image, node_calls))),
         _alone(lambda: Prefetcher(store, clock, node_calls, dispatcher.credentials)),
         _alone(lambda: StackController(operations, parts.control.warnings)),

@@ -154,7 +154,7 @@ class Manager:
             operations=self._operations,
             clones=self._dispatcher.clones,
         )
-        facts = Facts(members=self._members, clones=self._dispatcher.clones)
+        facts = Facts(members=self._members, clones=self._dispatcher.clones, loop_failures=self._loop_health.failures)
         self._problems = self._control.problems = Problems(self.store, clock, facts)
         REGISTRY.register(ProblemMetrics(self._problems))
         swarm_file = partial(self._control.CreateBackup, CreateBackupRequest(), None)

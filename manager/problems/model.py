@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from flota.manager.loop_health import Failure
 from flota.manager.raft.interface import MemberStatus
 from flota.manager.store import Store
 from flota.specs.ownership import STACK
@@ -30,6 +31,7 @@ class Facts:
     members: Callable[[], Sequence[MemberStatus]] = tuple
     # The addresses of the refused clones of a node, by the node's id.
     clones: Callable[[str], Sequence[str]] = lambda _: ()
+    loop_failures: Callable[[], Sequence[Failure]] = tuple
 
 
 @dataclass(frozen=True)

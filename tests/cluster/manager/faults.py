@@ -16,7 +16,7 @@ class LoopFaults:
         self._folder = folder
 
     def loops(self, node):
-        """The names of the loops that have run on the node."""
+        """The names of the loops that have run on the node since their last fault."""
         return sorted(file.stem for file in (self._folder / node).glob("*.runs"))
 
     def begin(self, node, loop):

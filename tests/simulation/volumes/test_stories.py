@@ -18,7 +18,7 @@ async def test_a_copy_that_falls_behind_is_an_event_a_metric_and_a_notification(
     metrics = CopyMetrics(world.store, registry)
 
     async def is_behind():
-        await metrics.poll()()
+        await metrics.poll()
         found = await support.found(world.store, world.clock.now(), "volume-copies-behind")
         assert registry.get_sample_value("flota_volume_copies_behind", {"volume": "data"}) == bool(found)
         return bool(found)

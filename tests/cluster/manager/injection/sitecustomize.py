@@ -1,6 +1,6 @@
 """Makes a manager's leader loops raise on demand. Python imports this file when its folder is on PYTHONPATH.
 
-Each loop creates $FLOTA_TEST_FAULTS/HOSTNAME/NAME.runs when it starts, and raises while NAME.fail exists beside that.
+Each loop creates $FLOTA_TEST_FAULTS/HOSTNAME/NAME.runs while it runs, and raises while NAME.fail exists beside that.
 """
 
 import asyncio
@@ -14,13 +14,13 @@ from pathlib import Path
 
 
 async def run_with_faults(folder, name, run):
-    (folder / f"{name}.runs").touch()
     task = asyncio.create_task(run())
     try:
         while not (await asyncio.wait([task], timeout=0.2))[0]:
             if (folder / f"{name}.fail").exists():
                 (folder / f"{name}.raised").touch()
                 raise KeyError("injected")
+            (folder / f"{name}.runs").touch()
         task.result()
     finally:
         task.cancel()
