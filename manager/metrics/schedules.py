@@ -12,7 +12,7 @@ class ScheduleMetrics:
         self._gauges = [
             Gauge(f"flota_schedule_{name}", text, ["service_name", "service_id"], registry=registry)
             for name, text in (
-                ("next_run_timestamp_seconds", "The next planned instant of a scheduled job; 0 = none."),
+                ("next_run_timestamp_seconds", "The next scheduled time of a job; 0 = none."),
                 ("last_success_timestamp_seconds", "When its last successful run ended; 0 = never."),
                 ("last_run_failed", "1 if its last run failed, timed out, was missed or was refused."),
                 ("running", "1 while it has an active run."),

@@ -26,7 +26,7 @@ class StoreMetrics:
         self._store = store
         self.tasks = Gauge("flota_manager_tasks", "Tasks by observed state.", ["state"], registry=registry)
         self.nodes = Gauge("flota_manager_nodes", "Nodes by state.", ["state"], registry=registry)
-        text = "Tasks of silent nodes that may still run, and are wanted again if their node returns in time."
+        text = "Tasks on unreachable nodes that are presumed lost; they may be kept if their node returns."
         self.set_aside = Gauge("flota_manager_tasks_set_aside", text, registry=registry)
         plain = {word: f"{word.capitalize()}s in the store." for word in ("service", "network", "secret", "config")}
         self.plain = {word: Gauge(f"flota_manager_{word}s", text, registry=registry) for word, text in plain.items()}

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 )
 @click.option("--port", type=click.IntRange(0, 65535), default=0, help="Port on 127.0.0.1 (default: any free one).")
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
-@click.option("--route", metavar="HOST", help="Have the front door serve it at this host from now on ('' = no longer).")
+@click.option("--route", metavar="HOST", help="Serve it at this host through the reverse proxy ('' = stop).")
 @click.option("--link", is_flag=True, help="Print a link that logs you in at that host.")
 @click.option("--oidc-issuer", metavar="URL", help="OpenID Connect provider for single sign-on there ('' = none).")
 @click.option("--oidc-client", metavar="ID", help="The dashboard's client id at the provider.")

@@ -14,4 +14,4 @@ _LAZY = {
 
 @click.group(cls=Group, lazy=_LAZY)
 def route() -> None:
-    """Show the routes of the front door. `service create --route` and Traefik's labels make them."""
+    """Show the routes of the reverse proxy. They come from `service create --route` and Traefik's labels."""

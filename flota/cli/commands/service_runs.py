@@ -69,7 +69,7 @@ async def run(session: Session, service: str, detach: bool, quiet: bool) -> None
 @click.argument("service", shell_complete=completion.services)
 @talks
 async def runs(session: Session, service: str, logs_of: str | None, form: str | None, quiet: bool) -> None:
-    """List the runs of the scheduled job SERVICE, newest first, with the planned instants that got none."""
+    """List the runs of the scheduled job SERVICE, newest first, and the scheduled times that had no run."""
     from flota.cli.output.tables import Column, print_rows
     from flota.specs.schedules import all_runs
 

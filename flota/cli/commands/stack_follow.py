@@ -29,7 +29,7 @@ def _secret(flag: str, text: str) -> Decorator:
 @click.option("--git", "url", metavar="URL", required=True, help="The repository.")
 @click.option("--branch", metavar="NAME", default="main", show_default=True, help="The branch to deploy.")
 @click.option("--path", "paths", metavar="FILE", multiple=True, help="Compose file in the repository (compose.yml).")
-@click.option("--every", metavar="DURATION", help="Time between looks at the branch (1m).")
+@click.option("--every", metavar="DURATION", help="Time between polls of the branch (1m).")
 @_secret("--git-secret", "Secret with TOKEN or USER:TOKEN, or with a private key for SSH.")
 @click.option("--known-hosts", type=click.File(), help="Keys of the SSH server (default: the one that it shows now).")
 @_secret("--age-secret", "Secret with the age key for files that SOPS has encrypted.")

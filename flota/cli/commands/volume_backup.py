@@ -55,7 +55,7 @@ async def create(
     live: bool,
     form: str | None,
 ) -> None:
-    """Back up VOLUME now, as it is at one instant. Its tasks go on running.
+    """Make a crash-consistent backup of VOLUME now. Its tasks keep running.
 
     Options default to those of the volume's plan. No retention removes this backup.
     """

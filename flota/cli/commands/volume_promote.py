@@ -26,7 +26,7 @@ from flota.client import lookup
 async def promote(session: Session, name: str, node: str, dry_run: bool) -> None:
     """Make a copy the volume, because its home is lost; its task then starts there.
 
-    What was written after the copy was taken is missing. If the former home returns, its directory is set aside as
+    What was written after the copy was taken is missing. If the former home returns, its directory is renamed to
     VOLUME.diverged-EPOCH.
     """
     from flota.v1.volume_copies_pb2 import PromoteVolumeRequest
